@@ -20,7 +20,7 @@ use crate::{
     election_state::{self, RaftCoreState},
     election_stats::{ElectionCounter, ElectionStats},
     ha_lease_grants::LeaseGrantTable,
-    leader, liveness,
+    leader_tracking, liveness,
     liveness::HeartbeatTracker,
     log_failure_recovery, membership_reconciler,
     node_removal::LostLogEntries,
@@ -34,9 +34,9 @@ use crate::{
         RaftStoreOpenMode,
         database::{RaftStoreError, RaftStoreLocation, StoreId},
         fault_injection::InjectedRaftLogFault,
-        log::LogStore,
+        log::RaftLogStore,
     },
-    timing::{LogRetention, PURGE_BATCH, RaftTiming, SNAPSHOT_CHUNK_TIMEOUT},
+    timing::{PURGE_BATCH, RaftLogRetention, RaftTiming, SNAPSHOT_CHUNK_TIMEOUT},
 };
 
 /// The configuration of a node's consensus layer.
@@ -49,7 +49,7 @@ pub struct ConsensusConfig {
     /// Heartbeat interval and election timeouts.
     pub timing: RaftTiming,
     /// Log compaction thresholds.
-    pub retention: LogRetention,
+    pub retention: RaftLogRetention,
     /// The enabled safeguards. Only negative controls change the default.
     pub rules: ApplySafetyChecks,
     /// Random seed, for simulations.
@@ -64,7 +64,7 @@ impl ConsensusConfig {
             node,
             store,
             timing: RaftTiming::default(),
-            retention: LogRetention::default(),
+            retention: RaftLogRetention::default(),
             rules: ApplySafetyChecks::default(),
             seed: None,
         }
@@ -171,10 +171,10 @@ impl Consensus {
         tasks.spawn(log_failure_recovery::run(self.clone()));
         tasks.spawn(election_state::run(self.clone()));
         tasks.spawn(pre_vote::run(self.clone()));
-        tasks.spawn(leader::heartbeats::run(self.clone()));
+        tasks.spawn(leader_tracking::heartbeat_sender::run(self.clone()));
         tasks.spawn(membership_reconciler::run(self.clone()));
         tasks.spawn(liveness::run(self.clone()));
-        tasks.spawn(leader::run(self.clone()));
+        tasks.spawn(leader_tracking::run(self.clone()));
         tasks.close();
     }
 
@@ -314,7 +314,7 @@ impl Consensus {
         self.0.engine.borrow().raft.clone()
     }
 
-    pub(crate) fn log(&self) -> LogStore {
+    pub(crate) fn log(&self) -> RaftLogStore {
         self.0.engine.borrow().log.clone()
     }
 
@@ -395,7 +395,7 @@ pub(crate) fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Conf
     let ConsensusConfig { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
-        // `leader::heartbeats` sends them.
+        // `leader::heartbeat_sender` sends them.
         enable_heartbeat: false,
         heartbeat_interval: millis(timing.rpc_timeout()),
         election_timeout_min: millis(timing.election_min),

@@ -12,13 +12,13 @@ use crate::{
     consensus::Consensus,
     openraft_types::{Fatal, LogId, Raft},
     rpc_messages::PreVoteRequest,
-    store::log::LogStore,
+    store::log::RaftLogStore,
     timing::RaftTiming,
 };
 
 /// A node's view of the leader and the voters.
 #[derive(Debug, Clone)]
-pub(crate) struct ElectionState {
+pub(crate) struct LeaderAndVoters {
     pub(crate) leading: bool,
     /// True if it has accepted a leader and had contact with it within the leader lease.
     pub(crate) has_leader_contact: bool,
@@ -31,8 +31,8 @@ pub(crate) struct ElectionState {
     pub(crate) voters: Vec<BTreeSet<u64>>,
 }
 
-impl ElectionState {
-    pub(crate) async fn query(raft: &Raft, log: &LogStore, lease: Duration) -> Result<Self, Fatal> {
+impl LeaderAndVoters {
+    pub(crate) async fn query(raft: &Raft, log: &RaftLogStore, lease: Duration) -> Result<Self, Fatal> {
         let last_log = log.last();
         // openraft's core answers this itself: a node whose core hangs does not answer, and so does not support an
         // election.
@@ -83,7 +83,7 @@ pub(crate) enum RaftCoreState {
     #[default]
     Unknown,
     /// Running, with this state.
-    Known(ElectionState),
+    Known(LeaderAndVoters),
     /// This node is shutting down, or its log has failed.
     Stopped,
 }
@@ -94,7 +94,7 @@ pub(crate) async fn run(consensus: Consensus) {
     let lease = consensus.timing().lease();
     loop {
         leadership.borrow_and_update();
-        match timeout(lease, ElectionState::query(&consensus.raft(), &consensus.log(), lease)).await {
+        match timeout(lease, LeaderAndVoters::query(&consensus.raft(), &consensus.log(), lease)).await {
             Ok(Ok(election)) => {
                 if let Some(at) = last_leader_contact(&consensus, &election) {
                     consensus.record_contact(at);
@@ -117,7 +117,7 @@ pub(crate) async fn run(consensus: Consensus) {
 }
 
 /// The time of a follower's last contact with the leader, or of the leader's with a majority.
-fn last_leader_contact(consensus: &Consensus, election: &ElectionState) -> Option<Instant> {
+fn last_leader_contact(consensus: &Consensus, election: &LeaderAndVoters) -> Option<Instant> {
     if !election.leading {
         return election.leader_contact.map(|(_, at)| at);
     }
@@ -131,8 +131,8 @@ mod tests {
 
     use super::*;
 
-    fn state_with(last: u64, voters: &[&[u64]]) -> ElectionState {
-        ElectionState {
+    fn state_with(last: u64, voters: &[&[u64]]) -> LeaderAndVoters {
+        LeaderAndVoters {
             leading: false,
             has_leader_contact: false,
             leader_contact: None,
@@ -150,14 +150,14 @@ mod tests {
 
         assert!(me.grants_pre_vote(&candidate));
         assert!(!me.grants_pre_vote(&behind));
-        assert!(!ElectionState { has_leader_contact: true, ..me.clone() }.grants_pre_vote(&candidate));
-        assert!(!ElectionState { leading: true, ..me }.grants_pre_vote(&candidate));
+        assert!(!LeaderAndVoters { has_leader_contact: true, ..me.clone() }.grants_pre_vote(&candidate));
+        assert!(!LeaderAndVoters { leading: true, ..me }.grants_pre_vote(&candidate));
     }
 
     #[test]
     fn witness_campaigns_after_all_hosts() {
         let leader_contact = Instant::now();
-        let me = ElectionState { leader_contact: Some((1, leader_contact)), ..state_with(5, &[&[1, 2, 3]]) };
+        let me = LeaderAndVoters { leader_contact: Some((1, leader_contact)), ..state_with(5, &[&[1, 2, 3]]) };
         let timing = &RaftTiming::DEFAULT;
         let turn = |id, witnesses: &[u64]| {
             me.campaign_time(id, &witnesses.iter().copied().collect(), timing)
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn after_an_election_without_a_winner_the_voters_take_turns_again() {
         let (voted_at, timing) = (Instant::now(), &RaftTiming::DEFAULT);
-        let me = ElectionState { voted_at: Some(voted_at), ..state_with(5, &[&[1, 2, 3]]) };
+        let me = LeaderAndVoters { voted_at: Some(voted_at), ..state_with(5, &[&[1, 2, 3]]) };
         let turn = |id| me.campaign_time(id, &BTreeSet::new(), timing).map(|at| at - voted_at - timing.election_max);
         assert_eq!((turn(1), turn(3)), (Some(Duration::ZERO), Some(2 * timing.heartbeat)));
     }

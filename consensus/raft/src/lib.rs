@@ -11,7 +11,7 @@
 //!          <--call----- Peers: the same RPCs, outgoing
 //! ```
 //! Tasks that run from start to shutdown: openraft's own; [`log_failure_recovery`] (restarts openraft when the log is writable
-//! again), [`election_state`] (polls the core's election state), [`pre_vote`] (pre-vote), [`leader`] (publishes the
+//! again), [`election_state`] (polls the core's election state), [`pre_vote`] (pre-vote), [`leader_tracking`] (publishes the
 //! leader and sends its heartbeats), [`membership_reconciler`] (the leader adds joined nodes, replaces dead voters and drops
 //! removed nodes), [`liveness`] (node heartbeats and the leader's failure detector).
 //!
@@ -26,7 +26,7 @@ mod election_state;
 mod election_stats;
 mod encoding;
 mod ha_lease_grants;
-mod leader;
+mod leader_tracking;
 mod linearizable_read;
 mod liveness;
 mod log_failure_recovery;
@@ -67,6 +67,6 @@ pub use store::{
     fault_injection::InjectedRaftLogFault,
     simulated_disk::SimulatedLogDisk,
 };
-pub use timing::{LogRetention, RaftTiming};
+pub use timing::{RaftLogRetention, RaftTiming};
 pub use transport::FAULT_NOT_ALLOWED;
 pub use voter_selection::{VOTERS_MAX, voter_count};

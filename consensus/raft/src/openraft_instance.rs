@@ -21,7 +21,7 @@ use crate::{
         self, OpenedRaftStore, RaftStoreOpenMode,
         database::{RaftLogDatabase, StoreId},
         fault_injection::LogFaultInjector,
-        log::LogStore,
+        log::RaftLogStore,
         writer::RaftStoreWriter,
     },
 };
@@ -42,7 +42,7 @@ pub(crate) struct RaftEngineShared {
 #[derive(Clone)]
 pub(crate) struct RaftEngine {
     pub(crate) raft: Raft,
-    pub(crate) log: LogStore,
+    pub(crate) log: RaftLogStore,
     pub(crate) writer: RaftStoreWriter,
     pub(crate) store: StoreId,
     disk: Arc<RaftLogDatabase>,
@@ -125,7 +125,7 @@ impl RaftEngine {
 /// Gives up leadership held by an earlier instance on this node. openraft would otherwise keep leading in that term,
 /// and a node that lost its log tail would reuse the indexes of entries that a majority has. A new term requires the
 /// votes of that majority.
-async fn step_down(log: &mut LogStore, node: NodeId) -> Result<(), StorageError> {
+async fn step_down(log: &mut RaftLogStore, node: NodeId) -> Result<(), StorageError> {
     let led = log.read_vote().await?.filter(|vote| vote.is_committed() && vote.leader_id.node_id == node.0);
     match led {
         Some(vote) => log.save_vote(&Vote::new(vote.leader_id.term, node.0)).await,

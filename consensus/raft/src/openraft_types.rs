@@ -8,7 +8,7 @@ use std::{
 use pollux_state::{AppliedEntry, Proposal};
 use serde::{Deserialize, Serialize};
 
-use crate::seeded_runtime::RaftRuntime;
+use crate::seeded_runtime::SeedableRaftRuntime;
 
 openraft::declare_raft_types!(
     /// Proposals go in, outcomes come out. Entries that are not proposals (a leader's first one, a change of
@@ -19,7 +19,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = RaftMember,
         SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = RaftRuntime,
+        AsyncRuntime = SeedableRaftRuntime,
 );
 
 pub(crate) type Raft = openraft::Raft<TypeConfig>;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::{
     consensus::Consensus,
-    election_state::{ElectionState, RaftCoreState},
+    election_state::{LeaderAndVoters, RaftCoreState},
     peers::RaftPeers,
     rpc_messages::{PreVote, PreVoteRequest},
     timing::RaftTiming,
@@ -67,7 +67,7 @@ fn witnesses(consensus: &Consensus) -> BTreeSet<u64> {
     state.nodes.values().filter(|node| node.witness).map(|node| node.id.0).collect()
 }
 
-async fn majority_agrees(me: NodeId, local: &ElectionState, peers: &RaftPeers, timing: &RaftTiming) -> bool {
+async fn majority_agrees(me: NodeId, local: &LeaderAndVoters, peers: &RaftPeers, timing: &RaftTiming) -> bool {
     let others: BTreeSet<u64> = local.voters.iter().flatten().copied().filter(|id| *id != me.0).collect();
     let request = PreVoteRequest { last_log: local.last_log };
     let mut replies: FuturesUnordered<_> = others

@@ -29,7 +29,7 @@ use crate::{
     consensus::Consensus,
     encoding::{RaftCodecError, check_proposal},
     ha_lease_grants::LeaseRenewalBlock,
-    leader,
+    leader_tracking,
     node_removal::LeaderProposalVeto,
     openraft_types::{Entry, Raft, Vote},
     rpc_messages::{Propose, ProposeReply, ProposeRequest, RaftRpcError},
@@ -260,7 +260,7 @@ impl Consensus {
         wait: Duration,
     ) -> Result<PendingProposalGuards, LeaderProposalVeto> {
         // A partitioned openraft leader keeps leading, and would queue proposals for as long as that lasts.
-        if !leader::has_quorum_contact(self) {
+        if !leader_tracking::has_quorum_contact(self) {
             return Err(LeaderProposalVeto::Retry("it cannot reach a majority".to_owned()));
         }
         let (mut lock, mut leader_term, mut block) = (None, 0, None);

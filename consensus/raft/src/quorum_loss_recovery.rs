@@ -13,7 +13,7 @@ use std::{
 };
 
 use openraft::{CommittedLeaderId, storage::RaftStateMachine};
-use pollux_link::{DialError, NotSentReason, PeerAddress, QuicEndpoint, RpcCallError, TrafficClass};
+use pollux_link::{DialError, PeerAddress, QuicEndpoint, RpcCallError, RpcNotSentReason, TrafficClass};
 use pollux_state::{AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, id::NodeId};
 use tokio::sync::watch;
 
@@ -107,7 +107,7 @@ pub async fn probe_peer(
             Ok(false) => PeerLogStatus::Ahead,
             Err(_) => PeerLogStatus::Unknown,
         },
-        Err(RpcCallError::NotSent { reason: NotSentReason::Dial(error), .. }) => match error {
+        Err(RpcCallError::NotSent { reason: RpcNotSentReason::Dial(error), .. }) => match error {
             DialError::Unreachable { .. } | DialError::Deadline { .. } | DialError::BackingOff { .. } => {
                 PeerLogStatus::Unreachable
             }

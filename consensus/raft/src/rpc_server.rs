@@ -8,7 +8,7 @@ use pollux_state::id::NodeId;
 
 use crate::{
     consensus::Consensus,
-    election_state::ElectionState,
+    election_state::LeaderAndVoters,
     encoding::{STORED, decode, encode},
     openraft_types::{Raft, Vote},
     rpc_messages::{
@@ -65,7 +65,7 @@ impl Consensus {
             }
             PreVote::METHOD => {
                 let request = decode_request::<PreVote>(body)?;
-                let state = ElectionState::query(&raft, &self.log(), self.timing().lease()).await;
+                let state = LeaderAndVoters::query(&raft, &self.log(), self.timing().lease()).await;
                 reply::<PreVote>(&state.map_err(stopped)?.grants_pre_vote(&request))
             }
             Propose::METHOD => {

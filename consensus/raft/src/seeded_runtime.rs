@@ -22,9 +22,9 @@ pub(crate) async fn with_seed<F: Future>(seed: Option<u64>, future: F) -> F::Out
 
 /// tokio, with random numbers from the operating system or from a seed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct RaftRuntime;
+pub(crate) struct SeedableRaftRuntime;
 
-impl AsyncRuntime for RaftRuntime {
+impl AsyncRuntime for SeedableRaftRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -84,7 +84,7 @@ mod tests {
 
     #[tokio::test]
     async fn seed_applies_only_within_its_scope() {
-        let draw = || async { RaftRuntime::thread_rng().gen_range(0..u64::MAX) };
+        let draw = || async { SeedableRaftRuntime::thread_rng().gen_range(0..u64::MAX) };
 
         let first = with_seed(Some(7), draw()).await;
         let again = with_seed(Some(7), draw()).await;

@@ -53,7 +53,7 @@ impl RaftTiming {
 
 /// Log compaction thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogRetention {
+pub struct RaftLogRetention {
     /// Number of entries after which a snapshot is taken. A node that is further behind gets the snapshot instead of
     /// the entries.
     pub snapshot_after: u64,
@@ -61,7 +61,7 @@ pub struct LogRetention {
     pub entries_kept: u64,
 }
 
-impl Default for LogRetention {
+impl Default for RaftLogRetention {
     fn default() -> Self {
         Self { snapshot_after: 5_000, entries_kept: 1_000 }
     }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_link::{
-    DialError, NotSentReason, PeerAddress, QuicEndpoint, RpcCallError as LinkError, RpcFault, TrafficClass,
+    DialError, PeerAddress, QuicEndpoint, RpcCallError as LinkError, RpcErrorReply, RpcNotSentReason, TrafficClass,
     VerifiedPeer,
 };
 use pollux_state::id::NodeId;
@@ -54,7 +54,7 @@ impl ConsensusNetwork for QuicEndpoint {
 fn not_admitted(error: &LinkError) -> bool {
     match error {
         LinkError::Refused { fault, .. } => fault.code == rpc_error_codes::NOT_ADMITTED,
-        LinkError::NotSent { reason: NotSentReason::Dial(dialled), .. } => {
+        LinkError::NotSent { reason: RpcNotSentReason::Dial(dialled), .. } => {
             let first = if let DialError::BackingOff { last } = dialled { last } else { dialled };
             matches!(first, DialError::Refused { verdict: HandshakeVerdict::NotAdmitted, .. })
         }
@@ -70,7 +70,7 @@ fn is_permanent_rejection(code: u16) -> bool {
     matches!(code, FAULT_NOT_ALLOWED | rpc_error_codes::MALFORMED | rpc_error_codes::METHOD)
 }
 
-impl From<RaftRpcRefusal> for RpcFault {
+impl From<RaftRpcRefusal> for RpcErrorReply {
     fn from(refusal: RaftRpcRefusal) -> Self {
         let code = match refusal {
             RaftRpcRefusal::NoSuchMethod(_) => rpc_error_codes::METHOD,
@@ -96,7 +96,7 @@ impl Consensus {
     ///
     /// # Errors
     /// A [`Fault`] if the request is malformed or not allowed to this peer, or this node has stopped.
-    pub async fn serve(&self, peer: VerifiedPeer, kind: u16, body: Bytes) -> Result<Bytes, RpcFault> {
+    pub async fn serve(&self, peer: VerifiedPeer, kind: u16, body: Bytes) -> Result<Bytes, RpcErrorReply> {
         if kind == rpc_method_numbers::APPEND {
             self.set_calling_leader(peer.node, peer.address);
         }

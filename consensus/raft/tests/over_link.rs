@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerRole, QuicEndpoint,
-    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, NodeTlsIdentity, PeerRequestHandler, PeerRole, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_state::{
@@ -28,7 +28,7 @@ const LONG: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct ConsensusService(OnceLock<Consensus>);
 
-impl LinkService for ConsensusService {
+impl PeerRequestHandler for ConsensusService {
     fn allowed(&self, _method: u16) -> AllowedPeerRoles {
         AllowedPeerRoles::All
     }
@@ -43,11 +43,11 @@ impl LinkService for ConsensusService {
         _: TrafficClass,
         method: u16,
         body: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
         Box::pin(async move {
             match self.0.get() {
                 Some(consensus) => consensus.serve(peer, method, body).await,
-                None => Err(RpcFault::new(rpc_error_codes::CLOSING, "starting")),
+                None => Err(RpcErrorReply::new(rpc_error_codes::CLOSING, "starting")),
             }
         })
     }
@@ -56,8 +56,8 @@ impl LinkService for ConsensusService {
         Box::pin(async move {})
     }
 
-    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::internal("not here")) })
+    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
+        Box::pin(async move { Err(RpcErrorReply::internal("not here")) })
     }
 }
 

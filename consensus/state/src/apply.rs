@@ -6,12 +6,10 @@
 
 mod access;
 mod affinity;
-mod availability_events;
 mod chaos;
 mod disk_attachment;
 mod disk_serials;
 mod drains;
-mod epoch_rewinds;
 mod failover_history;
 mod ha_restart;
 mod hotplug;
@@ -21,6 +19,7 @@ mod migration_volumes;
 mod migrations;
 mod node_removal;
 mod nodes;
+mod outage_event_dedup;
 mod ownership;
 mod pair_member_replacement;
 mod pools;
@@ -28,6 +27,7 @@ pub(crate) mod quorum_recovery;
 mod reconfigure;
 mod replicas;
 mod storage_migrations;
+mod takeover_disk_rewinds;
 mod vms;
 mod volume_holds;
 mod volume_snapshots;
@@ -49,7 +49,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     access::AccessControl,
-    availability_events::RecordedAvailability,
     chaos::ChaosState,
     command::{AppliedEntry, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
     event::ClusterEvent,
@@ -59,6 +58,7 @@ use crate::{
     limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
     operation::{Operation, OperationKind, OperationResult},
+    outage_event_dedup::OutageEventDedup,
     text_sanitizing::{clip, sanitize},
     vm::{Vm, VmOwnershipPhase},
     volume::{Pool, Volume},
@@ -121,8 +121,8 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "AccessControl::is_unused")]
     pub access: AccessControl,
     /// Failed hosts and lost quorums that events have recorded.
-    #[serde(default, skip_serializing_if = "RecordedAvailability::is_empty")]
-    pub availability: RecordedAvailability,
+    #[serde(default, skip_serializing_if = "OutageEventDedup::is_empty")]
+    pub availability: OutageEventDedup,
 }
 
 /// A cluster that was recovered ([`crate::QuorumRecovery`]).

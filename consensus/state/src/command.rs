@@ -21,11 +21,11 @@ pub use crate::refusal::{JoinTokenRefusal, Refusal};
 
 use crate::{
     UnixMs,
-    availability_events::AvailabilityChange,
     ha_settings::HaSettings,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     node::{DrainSpec, HostInfo},
-    vm::{DesiredState, VmSpec},
+    outage_event_dedup::NodeOrQuorumChange,
+    vm::{DesiredVmState, VmSpec},
 };
 
 /// One entry of the log. `id` makes it idempotent: applied twice, it changes the state once and gives the same answer.
@@ -114,7 +114,7 @@ pub enum Command {
         /// Its home.
         home: NodeId,
         /// Its desired state: running or stopped.
-        desired: DesiredState,
+        desired: DesiredVmState,
     },
     /// A user cancels an operation.
     Cancel {
@@ -183,7 +183,7 @@ pub enum Command {
     /// Records an event about the availability of a host, or of the quorum.
     Observed {
         /// The observation of `by`.
-        what: AvailabilityChange,
+        what: NodeOrQuorumChange,
     },
     /// A user pauses, forces or resumes automatic restarts on other nodes.
     SetHealing {

@@ -101,7 +101,7 @@ pub struct PendingFailover {
     pub to: Owner,
     /// The leader's timings for a restart.
     #[serde(default)]
-    pub silence: HaRestartTiming,
+    pub silence: MeasuredHaRestartDelays,
 }
 
 /// Kind of a failover.
@@ -117,14 +117,14 @@ pub enum FailoverKind {
 /// The parts of an outage that only the leader can measure: [`OutageBreakdown`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HaRestartTiming {
+pub struct MeasuredHaRestartDelays {
     /// Time for which the host was unresponsive before the leader proposed the restart, in milliseconds.
     pub noticed_ms: u32,
     /// From then until the leader appended the entry, in milliseconds: the host's lease had to end first.
     pub decided_ms: u32,
 }
 
-impl HaRestartTiming {
+impl MeasuredHaRestartDelays {
     /// True if nothing was measured.
     #[must_use]
     pub fn is_unknown(&self) -> bool {

@@ -31,7 +31,7 @@ type CheckResult = Result<(), InvariantViolation>;
 
 /// A proposal with the states before and after it.
 #[derive(Clone, Copy)]
-struct Transition<'a> {
+struct ClusterStateTransition<'a> {
     before: &'a ClusterState,
     after: &'a ClusterState,
     proposal: &'a Proposal,

@@ -32,7 +32,6 @@ extern crate std;
 
 pub mod access;
 pub mod apply;
-pub mod availability_events;
 pub mod chaos;
 pub mod command;
 pub mod event;
@@ -46,6 +45,7 @@ pub mod invariant;
 pub mod limits;
 pub mod node;
 pub mod operation;
+pub mod outage_event_dedup;
 pub mod placement;
 mod refusal;
 pub mod smbios_uuid;

@@ -39,7 +39,7 @@ pub struct Node {
     pub labels: BTreeSet<String>,
     /// Present while the node is being drained and afterwards: no VM is placed on it.
     #[serde(default)]
-    pub drain: Option<Drain>,
+    pub drain: Option<NodeDrain>,
     /// True if it only votes: it has neither VMs nor volumes, and never the cluster's CA key.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub witness: bool,
@@ -62,7 +62,7 @@ pub struct DrainSpec {
 
 /// A node that is being drained, or has been.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drain {
+pub struct NodeDrain {
     /// The operation.
     pub op: OpId,
     /// The time at which the drain began.

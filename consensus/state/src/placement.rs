@@ -2,7 +2,7 @@
 //! balancing. It also explains why a node is unsuitable.
 //!
 //! Pure, and based on the log alone. A host's current files, free memory, bridges, firmware and CPU models are checked
-//! on that host before anything happens. A [`Scheduler`] is built from one state; each decision is entered into it, so
+//! on that host before anything happens. A [`VmScheduler`] is built from one state; each decision is entered into it, so
 //! that the next one takes it into account.
 
 mod compatibility;
@@ -22,7 +22,7 @@ use crate::{
     id::{Incarnation, NodeId, VmId},
     node::Node,
     operation::OperationKind,
-    vm::{AffinityRules, DesiredState, Nic, Vm, VmSpec},
+    vm::{AffinityRules, DesiredVmState, Nic, Vm, VmSpec},
 };
 
 pub use compatibility::live_blockers;
@@ -119,7 +119,7 @@ pub struct FailoverPlan {
 
 /// The locations of all VMs, and the free capacity of each node.
 #[derive(Debug, Clone)]
-pub struct Scheduler<'a> {
+pub struct VmScheduler<'a> {
     state: &'a ClusterState,
     /// Unresponsive nodes.
     unresponsive: BTreeSet<NodeId>,
@@ -134,7 +134,7 @@ pub struct Scheduler<'a> {
     together: BTreeMap<VmId, BTreeSet<VmId>>,
 }
 
-impl<'a> Scheduler<'a> {
+impl<'a> VmScheduler<'a> {
     /// A scheduler for `state`, given the set of unresponsive nodes.
     #[must_use]
     pub fn new(state: &'a ClusterState, unresponsive: BTreeSet<NodeId>) -> Self {
@@ -156,7 +156,7 @@ impl<'a> Scheduler<'a> {
             destination.extend(vm.display_phase().migration().map(|(_, _, to)| (vm.id, to.node)));
             let target = destination.get(&vm.id).copied().filter(|to| *to != location);
             let secondary = vm.pair.as_ref().map(|pair| pair.secondary.node);
-            let here = (vm.desired == DesiredState::Running || vm.phase.owner().is_some()).then_some(location);
+            let here = (vm.desired == DesiredVmState::Running || vm.phase.owner().is_some()).then_some(location);
             let successor = vm.pending_successor().map(|successor| successor.to.node);
             for node in [here, target, secondary, successor].into_iter().flatten().collect::<BTreeSet<_>>() {
                 *allocated_mib.entry(node).or_default() += needs;
@@ -284,7 +284,7 @@ impl<'a> Scheduler<'a> {
         let needs = needed_mib(&vm.spec);
         if let Some(before) = self.locations.insert(vm.id, to)
             && let Some(allocated) = self.allocated_mib.get_mut(&before)
-            && (vm.desired == DesiredState::Running || vm.phase.owner().is_some())
+            && (vm.desired == DesiredVmState::Running || vm.phase.owner().is_some())
         {
             *allocated = allocated.saturating_sub(needs);
             let vcpus = self.allocated_vcpus.entry(before).or_default();
@@ -361,7 +361,7 @@ impl<'a> Scheduler<'a> {
         nodes.sort_by_key(|node| (core::cmp::Reverse(self.allocated_percent(node)), node.id));
         nodes.iter().find_map(|from| {
             let here = |vm: &&Vm| vm.phase.owner().is_some() && self.locations.get(&vm.id) == Some(&from.id);
-            let settled = |vm: &&Vm| !self.destination.contains_key(&vm.id) && vm.desired == DesiredState::Running;
+            let settled = |vm: &&Vm| !self.destination.contains_key(&vm.id) && vm.desired == DesiredVmState::Running;
             let unmoved = |vm: &&Vm| planned.iter().all(|step| step.vm != vm.id);
             let vms = self.state.vms.values().filter(here).filter(settled).filter(unmoved);
             vms.filter_map(|vm| {
@@ -445,7 +445,7 @@ fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
 
 /// True if users want the VM back when its node is lost.
 fn must_survive(vm: &Vm) -> bool {
-    vm.protection != crate::vm::Protection::None && vm.desired == DesiredState::Running
+    vm.protection != crate::vm::Protection::None && vm.desired == DesiredVmState::Running
 }
 
 fn needed_mib(spec: &VmSpec) -> u64 {

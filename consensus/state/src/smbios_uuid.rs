@@ -12,9 +12,9 @@ use crate::id::OpId;
 /// A VM's SMBIOS UUID. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct MachineUuid([u8; 16]);
+pub struct SmbiosUuid([u8; 16]);
 
-impl MachineUuid {
+impl SmbiosUuid {
     /// Derives a random UUID (RFC 9562, version 4) from the proposal's random `id`.
     #[must_use]
     pub fn from_proposal(id: OpId) -> Self {
@@ -28,7 +28,7 @@ impl MachineUuid {
     }
 }
 
-impl fmt::Display for MachineUuid {
+impl fmt::Display for SmbiosUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, byte) in self.0.iter().enumerate() {
             if matches!(at, 4 | 6 | 8 | 10) {
@@ -40,7 +40,7 @@ impl fmt::Display for MachineUuid {
     }
 }
 
-impl fmt::Debug for MachineUuid {
+impl fmt::Debug for SmbiosUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "MachineUuid({self})")
     }
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn uuid_is_canonical_and_never_looks_like_ec2() {
-        let uuid = |byte| MachineUuid::from_proposal(OpId([byte; 16])).to_string();
+        let uuid = |byte| SmbiosUuid::from_proposal(OpId([byte; 16])).to_string();
         assert_eq!(uuid(0x00), "00000000-0000-4000-8000-000000000000");
         assert_eq!(uuid(0xff), "7fffff7f-ffff-4fff-bfff-ffffffffffff");
     }

@@ -1,13 +1,10 @@
 //! Scenario tests of the whole state machine. Both checks of [`crate::invariant`] run after every entry.
 
 mod access;
-mod availability_events;
 mod chaos;
 mod dedup_and_size_limits;
 mod disk_serials;
-mod disks;
 mod drains;
-mod epoch_rewinds;
 mod failed_takeovers;
 mod failover_history;
 mod fixture;
@@ -23,15 +20,18 @@ mod migrations;
 mod mixed_versions;
 mod negative_controls;
 mod node_removal;
+mod outage_event_dedup;
 mod ownership;
 mod pair_member_replacement;
+mod pools_and_volumes;
 mod property;
 mod quorum_recovery;
 mod reconfigure;
 mod replicas;
 mod scheduler;
 mod storage_migrations;
-mod vm_requests;
+mod takeover_disk_rewinds;
+mod vm_request_validation;
 mod volume_holds;
 mod volume_snapshots;
 mod witnesses;
@@ -57,8 +57,8 @@ use crate::{
     node::{DrainSpec, HostInfo},
     operation::{OperationResult, VolumeMigratingWithVm},
     vm::{
-        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Nic, Protection,
-        StopCause, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec, VmSpecChange,
+        AffinityRules, AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Nic,
+        Protection, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec, VmSpecChange, VmStopCause,
     },
     volume::{Volume, VolumeHoldPurpose},
 };

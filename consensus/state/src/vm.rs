@@ -11,7 +11,7 @@ use crate::{
     hotplug_ports::HotplugPorts,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
-    smbios_uuid::MachineUuid,
+    smbios_uuid::SmbiosUuid,
     unprotected_time::UnprotectedTime,
     vlan::VlanTrunk,
 };
@@ -43,7 +43,7 @@ pub struct VmSpec {
     pub autostart: bool,
     /// Its volumes, at most 8, in the order in which the guest sees them. Some may be ISOs, or hold firmware variables
     /// or TPM state; the guest does not see those as disks.
-    pub disks: Vec<Disk>,
+    pub disks: Vec<AttachedDisk>,
     /// It has a channel for QEMU's guest agent. VMs created before there were such channels have none, since adding one
     /// would change their hardware.
     #[serde(default)]
@@ -55,7 +55,7 @@ pub struct VmSpec {
     /// The UUID of its machine, from its first start on. `None` for VMs that run since before there were UUIDs: they get
     /// theirs at their next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uuid: Option<MachineUuid>,
+    pub uuid: Option<SmbiosUuid>,
     /// Reaction to a guest that hangs. The VM has watchdog devices for that from its next start on.
     #[serde(default, skip_serializing_if = "GuestWatchdogAction::is_none")]
     pub watchdog: GuestWatchdogAction,
@@ -145,7 +145,7 @@ pub struct VmSpecChange {
     /// As [`VmSpec::autostart`].
     pub autostart: Option<bool>,
     /// As [`VmSpec::disks`]. Only for a stopped VM.
-    pub disks: Option<Vec<Disk>>,
+    pub disks: Option<Vec<AttachedDisk>>,
     /// As [`VmSpec::memory_mib`]. This and the following fields take effect at the next start.
     pub memory_mib: Option<u64>,
     /// As [`VmSpec::vcpus`].
@@ -210,7 +210,7 @@ impl From<&Vm> for CompareAndSetVmSettings {
 
 /// A volume attached to a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Disk {
+pub struct AttachedDisk {
     /// The volume. No other VM has it.
     pub volume: VolumeId,
     /// Its purpose.
@@ -231,7 +231,7 @@ pub enum DiskRole {
     Tpm,
 }
 
-impl Disk {
+impl AttachedDisk {
     /// A volume as a disk that the guest sees.
     #[must_use]
     pub const fn data(volume: VolumeId) -> Self {
@@ -313,7 +313,7 @@ impl VmSpec {
     }
 
     /// The disks that the guest sees, in its order. Without a kernel the firmware boots from the first.
-    pub fn data_disks(&self) -> impl Iterator<Item = &Disk> {
+    pub fn data_disks(&self) -> impl Iterator<Item = &AttachedDisk> {
         self.disks.iter().filter(|disk| disk.role == DiskRole::Data)
     }
 
@@ -380,7 +380,7 @@ impl Nic {
 /// The state that the user wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum DesiredState {
+pub enum DesiredVmState {
     /// The VM should run, on its `home`.
     Running,
     /// The VM should not run.
@@ -504,7 +504,7 @@ pub enum VmOwnershipPhase {
     /// Nobody may run it.
     Stopped {
         /// The reason why it does not run.
-        cause: StopCause,
+        cause: VmStopCause,
     },
     /// `owner` alone may run it. Its QEMU may still be starting.
     Running {
@@ -557,7 +557,7 @@ impl VmOwnershipPhase {
 /// The reason why a VM does not run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StopCause {
+pub enum VmStopCause {
     /// Created and never started.
     New,
     /// The guest powered itself off.
@@ -585,7 +585,7 @@ impl fmt::Display for VmOwnershipPhase {
     }
 }
 
-impl fmt::Display for StopCause {
+impl fmt::Display for VmStopCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::New => f.write_str("it never ran"),
@@ -607,7 +607,7 @@ pub struct Vm {
     /// The current specification.
     pub spec: VmSpec,
     /// The state that the user wants.
-    pub desired: DesiredState,
+    pub desired: DesiredVmState,
     /// The node on which it starts; follows completed migrations.
     pub home: NodeId,
     /// The fencing token.
@@ -615,7 +615,7 @@ pub struct Vm {
     /// Its ownership state.
     pub phase: VmOwnershipPhase,
     /// Number of consecutive failed starts, which determines the backoff before the next one.
-    /// [`StopCause::StartFailed`] counts, and so does [`StopCause::QemuEnded`] within [`crate::limits::STEADY_RUN_MS`].
+    /// [`VmStopCause::StartFailed`] counts, and so does [`VmStopCause::QemuEnded`] within [`crate::limits::STEADY_RUN_MS`].
     /// A user's start, a steady run, an orderly stop and a completed migration reset it to 0. A claim alone proves
     /// nothing and leaves it.
     pub failed_starts: u32,
@@ -728,7 +728,7 @@ impl Vm {
     /// its owner has not committed to a lease yet.
     #[must_use]
     pub fn is_at_risk(&self) -> bool {
-        let runs = self.phase.owner().is_some() && self.desired == DesiredState::Running;
+        let runs = self.phase.owner().is_some() && self.desired == DesiredVmState::Running;
         let survives = match self.protection {
             Protection::None => true,
             Protection::Lockstep => self.has_synced_secondary(),
@@ -739,8 +739,8 @@ impl Vm {
 
     /// The state that its owner has to bring about now.
     #[must_use]
-    pub fn effective_desired(&self) -> DesiredState {
-        self.reboot.map_or(self.desired, |PendingReboot { force }| DesiredState::Stopped { force })
+    pub fn effective_desired(&self) -> DesiredVmState {
+        self.reboot.map_or(self.desired, |PendingReboot { force }| DesiredVmState::Stopped { force })
     }
 
     /// Ends this run: changes that waited for that take effect.

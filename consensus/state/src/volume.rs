@@ -78,18 +78,18 @@ pub struct Volume {
     pub incomplete: bool,
     /// Present if it is a read-only snapshot of another volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<VolumeSnapshot>,
     /// The serial number that a user has set: see [`Volume::serial`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
     /// Its last rollback to an epoch, together with other volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rewind: Option<EpochRewind>,
+    pub rewind: Option<ReplicaRewindToEpoch>,
 }
 
 /// The decision to roll a replica back to the last epoch of its VM (safety rule 13).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EpochRewind {
+pub struct ReplicaRewindToEpoch {
     /// The replica.
     pub replica: ReplicaId,
     /// The generation of its undo journal. Other journals are discarded.
@@ -100,7 +100,7 @@ pub struct EpochRewind {
 
 /// A point-in-time copy of a volume, stored as a separate volume. In each pool the two share unchanged data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
+pub struct VolumeSnapshot {
     /// The volume.
     pub of: VolumeId,
     /// Its name, unique among the snapshots of that volume.
@@ -191,12 +191,12 @@ pub struct StorageMigration {
     /// The new replica. The operation created it, and removes it on failure.
     pub to: ReplicaId,
     /// Present once the digests matched; `to` has been in the set ever since.
-    pub kept: Option<VerifiedCopy>,
+    pub kept: Option<VerifiedReplicaCopy>,
 }
 
 /// Both replicas of a storage migration are complete; the old one remains only for the retention time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifiedCopy {
+pub struct VerifiedReplicaCopy {
     /// The time at which the digests matched.
     pub since: UnixMs,
     /// The measurements of the copy.

@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 use crate::{
     bridge_mtu::bridge_mtu,
     netlink, rtnl_lock_offload,
-    tap::{Tap, TapError},
+    tap::{Tap, TapCreateError},
 };
 
 const FROM: [u8; 6] = [0x02, b'p', b'x', 0xff, 0xff, 1];
@@ -47,7 +47,7 @@ fn test_ports(bridge: &str) -> io::Result<Option<[Tap; 2]>> {
     let Some(limit) = bridge_mtu(bridge)? else { return Ok(None) };
     // Named like the TAPs of a VM with the id 0, which no VM has.
     let open = |port: u8| Tap::open(&format!("px0n{}{port}", std::process::id()), bridge, limit.mtu);
-    let both = || Ok::<_, TapError>([open(0)?, open(1)?]);
+    let both = || Ok::<_, TapCreateError>([open(0)?, open(1)?]);
     both().map(Some).map_err(io::Error::other)
 }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     frame_counters::FrameCounters,
-    gate::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate},
+    gate::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate},
     lockstep_output_hold::OutputHoldBuffer,
     multicast_query::{QUERIED_VLANS_MAX, queries},
     nic_port_task::{NicPortDrainResult, NicPortExitReason},
@@ -117,7 +117,7 @@ impl FrameForwarder {
     }
 
     /// Advances a running guest to another generation, for both pending and future frames.
-    pub(crate) fn advance(&mut self, generation: Generation) -> Result<(), GateOpenError> {
+    pub(crate) fn advance(&mut self, generation: Generation) -> Result<(), FrameGateOpenError> {
         self.gate.open(generation)?;
         self.stamp = generation;
         Ok(())

@@ -60,7 +60,7 @@ pub enum FrameGateRefusal {
 
 /// The gate was not opened, and is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum GateOpenError {
+pub enum FrameGateOpenError {
     /// A higher generation was seen: another node has, or had, the right to act since.
     #[error("refused to open the gate at {requested}: {highest} has been seen since; read the committed state again")]
     Superseded {
@@ -85,12 +85,12 @@ impl NicGenerationGate {
     ///
     /// # Errors
     /// A higher generation was seen, or `generation` is 0. The gate is then as it was before.
-    pub fn open(&mut self, generation: Generation) -> Result<(), GateOpenError> {
+    pub fn open(&mut self, generation: Generation) -> Result<(), FrameGateOpenError> {
         if generation == Generation(0) {
-            return Err(GateOpenError::NeverRan);
+            return Err(FrameGateOpenError::NeverRan);
         }
         if generation < self.highest {
-            return Err(GateOpenError::Superseded { requested: generation, highest: self.highest });
+            return Err(FrameGateOpenError::Superseded { requested: generation, highest: self.highest });
         }
         self.highest = generation;
         self.open_at = Some(generation);

@@ -1,7 +1,7 @@
 use pollux_wire::id::Generation;
 use proptest::prelude::*;
 
-use super::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate};
+use super::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate};
 use FrameGateVerdict::{Pass, Refuse};
 
 const G1: Generation = Generation(1);
@@ -37,7 +37,7 @@ fn a_closed_gate_reopens_at_the_same_generation_but_never_at_a_lower_one() {
     let mut gate = open_at(G2);
     gate.close();
 
-    assert_eq!(gate.open(G1), Err(GateOpenError::Superseded { requested: G1, highest: G2 }));
+    assert_eq!(gate.open(G1), Err(FrameGateOpenError::Superseded { requested: G1, highest: G2 }));
     assert_eq!(gate.check(G1), Refuse(FrameGateRefusal::Closed), "a refused open leaves the gate closed");
     gate.open(G2).unwrap();
     assert_eq!(gate.check(G2), Pass);
@@ -76,7 +76,7 @@ fn frame_stamp_cannot_lock_out_owner() {
 
 #[test]
 fn nobody_owns_the_frames_of_a_vm_that_never_ran() {
-    assert_eq!(NicGenerationGate::closed().open(Generation(0)), Err(GateOpenError::NeverRan));
+    assert_eq!(NicGenerationGate::closed().open(Generation(0)), Err(FrameGateOpenError::NeverRan));
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -44,7 +44,7 @@ pub use bridge_mtu::{BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges};
 pub use fence::{KernelNicFence, NicFenceAttachError, RESPONSE_MAX_AGE, SendPermitExpired};
 pub use firewall_check::firewall_blocks;
 pub use frame_counters::FrameCounters;
-pub use gate::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate};
+pub use gate::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate};
 pub use lockstep_output_hold::{HeldFrame, OutputHoldBuffer};
 pub use nic_port_task::{
     NicPortConfig, NicPortDrainResult, NicPortExitReason, NicPortHandle, NicPortTask, PortGateOpenError,
@@ -52,6 +52,6 @@ pub use nic_port_task::{
 };
 pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use qemu_tap_wire::{QemuTapWire, TapWireSetupError};
-pub use tap::{Tap, TapError, tap_name};
+pub use tap::{Tap, TapCreateError, tap_name};
 pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans};
 pub use vlans::VlanConfig;

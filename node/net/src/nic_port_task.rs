@@ -29,7 +29,7 @@ use crate::{
     fence::{KernelNicFence, SendPermitExpired},
     frame_counters::FrameCounters,
     frame_forwarder::FrameForwarder,
-    gate::{FrameGateRefusal, GateOpenError},
+    gate::{FrameGateOpenError, FrameGateRefusal},
     qemu_tap_wire::QemuTapWire,
     rtnl_lock_offload,
     tap::Tap,
@@ -75,7 +75,7 @@ pub enum NicPortExitReason {
 pub enum PortGateOpenError {
     /// The gate refused.
     #[error(transparent)]
-    Refused(#[from] GateOpenError),
+    Refused(#[from] FrameGateOpenError),
     /// There is no port any more.
     #[error("the port has stopped")]
     Ended(#[source] NicPortExitReason),

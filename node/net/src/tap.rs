@@ -47,7 +47,7 @@ pub(crate) struct TapStatus {
 
 /// The result of checking a TAP's attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TapAttachment {
+pub(crate) enum TapAttachmentStatus {
     /// On a bridge.
     OnBridge,
     /// On no bridge, or in other VLANs than its own; it has been restored.
@@ -59,7 +59,7 @@ pub(crate) enum TapAttachment {
 /// There is no TAP; nothing of it was left behind.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the fields")]
-pub enum TapError {
+pub enum TapCreateError {
     /// The name does not fit.
     #[error("'{name}' is not a valid interface name: 1 to {max} bytes, no '/' and no white space", max = NAME_BYTES_MAX)]
     BadName { name: String },
@@ -118,9 +118,9 @@ fn bridge_hint(bridges: &[String]) -> String {
 ///
 /// # Errors
 /// The numbers are too long for an interface's name, which is beyond 9,999,999,999 VMs ever made.
-pub fn tap_name(vm: VmId, nic: u8) -> Result<String, TapError> {
+pub fn tap_name(vm: VmId, nic: u8) -> Result<String, TapCreateError> {
     let name = format!("px{}n{nic}", vm.0);
-    if name.len() > NAME_BYTES_MAX { Err(TapError::BadName { name }) } else { Ok(name) }
+    if name.len() > NAME_BYTES_MAX { Err(TapCreateError::BadName { name }) } else { Ok(name) }
 }
 
 impl Tap {
@@ -128,27 +128,27 @@ impl Tap {
     /// bytes, and brings it up. The bridge's MTU is checked unless `mtu` is [`MTU_DEFAULT`].
     ///
     /// # Errors
-    /// See [`TapError`].
+    /// See [`TapCreateError`].
     ///
     /// # Panics
     /// Outside a tokio runtime with I/O.
-    pub fn open(name: &str, bridge: &str, mtu: u32) -> Result<Self, TapError> {
+    pub fn open(name: &str, bridge: &str, mtu: u32) -> Result<Self, TapCreateError> {
         Self::open_with_vlans(name, bridge, mtu, VlanConfig::default())
     }
 
     /// The same in these VLANs, and at no moment in another.
     ///
     /// # Errors
-    /// See [`TapError`].
+    /// See [`TapCreateError`].
     ///
     /// # Panics
     /// Outside a tokio runtime with I/O.
-    pub fn open_with_vlans(name: &str, bridge: &str, mtu: u32, vlans: VlanConfig) -> Result<Self, TapError> {
+    pub fn open_with_vlans(name: &str, bridge: &str, mtu: u32, vlans: VlanConfig) -> Result<Self, TapCreateError> {
         let valid = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b'%';
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(valid) {
-            return Err(TapError::BadName { name: name.to_owned() });
+            return Err(TapCreateError::BadName { name: name.to_owned() });
         }
-        let failed = |what| move |source| TapError::Kernel { name: name.to_owned(), what, source };
+        let failed = |what| move |source| TapCreateError::Kernel { name: name.to_owned(), what, source };
         let bridge_index = find_bridge(name, bridge, mtu, &vlans)?;
         let file = sys::create_tap(name, true).map_err(|source| classify_error(name, source))?;
         sys::enable_offloads(&file).map_err(failed("enabling offloads"))?;
@@ -161,7 +161,11 @@ impl Tap {
         }
         let identity =
             NetInterfaceChange { address: Some(own_address(name)), mtu: Some(mtu), ..NetInterfaceChange::default() };
-        netlink::set_link(index, identity).map_err(|source| TapError::BadMtu { name: name.to_owned(), mtu, source })?;
+        netlink::set_link(index, identity).map_err(|source| TapCreateError::BadMtu {
+            name: name.to_owned(),
+            mtu,
+            source,
+        })?;
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
         let tap = Self { name: name.to_owned(), index, bridge: bridge.to_owned(), mtu, vlans, file };
@@ -170,8 +174,8 @@ impl Tap {
 
     /// Makes it a port of the bridge with this number, and sets it up. A bridge puts a new port into its default VLAN, so a port
     /// with VLANs of its own is down until it has them.
-    fn attach(&self, bridge: u32) -> Result<(), TapError> {
-        let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
+    fn attach(&self, bridge: u32) -> Result<(), TapCreateError> {
+        let failed = |what| move |source| TapCreateError::Kernel { name: self.name.clone(), what, source };
         let attach =
             NetInterfaceChange { bridge: Some(bridge), up: self.vlans.is_empty(), ..NetInterfaceChange::default() };
         if self.vlans.is_empty() {
@@ -193,23 +197,24 @@ impl Tap {
     /// deliberate. If it has lost its VLANs they are restored, or it stays detached.
     ///
     /// # Errors
-    /// See [`TapError`].
-    pub(crate) fn reattach(&self) -> Result<TapAttachment, TapError> {
-        let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
+    /// See [`TapCreateError`].
+    pub(crate) fn reattach(&self) -> Result<TapAttachmentStatus, TapCreateError> {
+        let failed = |what| move |source| TapCreateError::Kernel { name: self.name.clone(), what, source };
         match netlink::link(&self.name).map_err(failed("querying the interface"))? {
-            Some(link) if link.index != self.index => Ok(TapAttachment::Gone),
+            Some(link) if link.index != self.index => Ok(TapAttachmentStatus::Gone),
             Some(link) if link.master.is_none() => self.restore(),
             Some(link) if self.has_lost_vlans(&link).map_err(failed("querying the VLANs"))? => {
                 netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
                 self.restore()
             }
-            Some(link) => self.check_up(&link).map(|()| TapAttachment::OnBridge),
-            None => Ok(TapAttachment::Gone),
+            Some(link) => self.check_up(&link).map(|()| TapAttachmentStatus::OnBridge),
+            None => Ok(TapAttachmentStatus::Gone),
         }
     }
 
-    fn restore(&self) -> Result<TapAttachment, TapError> {
-        self.attach(find_bridge(&self.name, &self.bridge, self.mtu, &self.vlans)?).map(|()| TapAttachment::BackOnBridge)
+    fn restore(&self) -> Result<TapAttachmentStatus, TapCreateError> {
+        self.attach(find_bridge(&self.name, &self.bridge, self.mtu, &self.vlans)?)
+            .map(|()| TapAttachmentStatus::BackOnBridge)
     }
 
     /// True if it is up on its own bridge, but not confined to its VLANs: it was reattached, or filtering was disabled.
@@ -229,14 +234,14 @@ impl Tap {
 
     /// Checks that frames pass between it and its bridge. Either may be down deliberately, so neither is brought up
     /// again.
-    fn check_up(&self, tap: &netlink::NetInterfaceInfo) -> Result<(), TapError> {
-        let down = |name: &str| TapError::Down { name: name.to_owned() };
+    fn check_up(&self, tap: &netlink::NetInterfaceInfo) -> Result<(), TapCreateError> {
+        let down = |name: &str| TapCreateError::Down { name: name.to_owned() };
         if !tap.up {
             return Err(down(&self.name));
         }
         match netlink::link(&self.bridge) {
             Ok(Some(bridge)) if Some(bridge.index) == tap.master && !bridge.up => Err(down(&self.bridge)),
-            _ if tap.blocked => Err(TapError::Blocked { name: self.name.clone(), bridge: self.bridge.clone() }),
+            _ if tap.blocked => Err(TapCreateError::Blocked { name: self.name.clone(), bridge: self.bridge.clone() }),
             _ => Ok(()),
         }
     }
@@ -245,7 +250,7 @@ impl Tap {
     ///
     /// # Errors
     /// As [`Tap::open`].
-    pub(crate) fn recreate(&self) -> Result<Self, TapError> {
+    pub(crate) fn recreate(&self) -> Result<Self, TapCreateError> {
         Self::open_with_vlans(&self.name, &self.bridge, self.mtu, self.vlans.clone())
     }
 
@@ -314,33 +319,33 @@ impl Tap {
 }
 
 /// The bridge's index, provided it supports the MTU, and filters VLANs if any are used.
-fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &VlanConfig) -> Result<u32, TapError> {
-    let failed = |source| TapError::Kernel { name: name.to_owned(), what: "looking for the bridge", source };
+fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &VlanConfig) -> Result<u32, TapCreateError> {
+    let failed = |source| TapCreateError::Kernel { name: name.to_owned(), what: "looking for the bridge", source };
     let bridge = bridge.to_owned();
     let link = match netlink::link(&bridge).map_err(failed)? {
         Some(link) if link.is_bridge() => link,
-        Some(_) => return Err(TapError::NotABridge { bridge, bridges: bridges().map_err(failed)? }),
-        None => return Err(TapError::NoBridge { bridge, bridges: bridges().map_err(failed)? }),
+        Some(_) => return Err(TapCreateError::NotABridge { bridge, bridges: bridges().map_err(failed)? }),
+        None => return Err(TapCreateError::NoBridge { bridge, bridges: bridges().map_err(failed)? }),
     };
     if mtu != MTU_DEFAULT
         && let Some(BridgeMtu { mtu: carried, limited_by }) = bridge_mtu(&bridge).map_err(failed)?
         && carried < mtu
     {
-        return Err(TapError::MtuTooSmall { bridge, by: limited_by, carried, mtu });
+        return Err(TapCreateError::MtuTooSmall { bridge, by: limited_by, carried, mtu });
     }
     if !vlans.is_empty() && !link.filters_vlans() {
-        return Err(TapError::NoFiltering { bridge });
+        return Err(TapCreateError::NoFiltering { bridge });
     }
     Ok(link.index)
 }
 
-fn classify_error(name: &str, source: io::Error) -> TapError {
+fn classify_error(name: &str, source: io::Error) -> TapCreateError {
     let name = name.to_owned();
     match Errno::from_io_error(&source) {
-        Some(Errno::BUSY | Errno::EXIST) => TapError::Busy { name },
-        Some(Errno::PERM | Errno::ACCESS) => TapError::NotPermitted { name },
-        Some(Errno::NOENT | Errno::NODEV | Errno::NXIO) => TapError::NoTunDevice { name },
-        _ => TapError::Kernel { name, what: "creating the interface", source },
+        Some(Errno::BUSY | Errno::EXIST) => TapCreateError::Busy { name },
+        Some(Errno::PERM | Errno::ACCESS) => TapCreateError::NotPermitted { name },
+        Some(Errno::NOENT | Errno::NODEV | Errno::NXIO) => TapCreateError::NoTunDevice { name },
+        _ => TapCreateError::Kernel { name, what: "creating the interface", source },
     }
 }
 
@@ -370,7 +375,7 @@ mod tests {
     fn tap_name_encodes_vm_and_nic() {
         assert_eq!(tap_name(VmId(7), 0).unwrap(), "px7n0");
         assert_eq!(tap_name(VmId(9_999_999_999), 15).unwrap(), "px9999999999n15");
-        assert!(matches!(tap_name(VmId(u64::MAX), 0), Err(TapError::BadName { .. })));
+        assert!(matches!(tap_name(VmId(u64::MAX), 0), Err(TapCreateError::BadName { .. })));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::{
     fence::{KernelNicFence, NicFenceAttachError},
     frame_forwarder::FrameForwarder,
     rtnl_lock_offload,
-    tap::{Tap, TapAttachment, TapError, TapStatus},
+    tap::{Tap, TapAttachmentStatus, TapCreateError, TapStatus},
 };
 
 /// Interval between checks.
@@ -31,7 +31,7 @@ pub(crate) struct TapMonitor {
 
 /// The result of one check.
 pub(crate) struct TapCheck {
-    attachment: Result<TapAttachment, TapRepairError>,
+    attachment: Result<TapAttachmentStatus, TapRepairError>,
     /// The attempt to replace a TAP that is gone.
     replacement: Option<Result<Tap, TapRepairError>>,
     status: TapStatus,
@@ -42,8 +42,8 @@ impl TapCheck {
     fn run(tap: &Tap, is_gone: bool, fence: Option<&KernelNicFence>) -> Self {
         let guard = |tap: &Tap| fence.map_or(Ok(false), |fence| fence.ensure_first(tap.index()));
         let mut attachment =
-            if is_gone { Ok(TapAttachment::Gone) } else { tap.reattach().map_err(TapRepairError::from) };
-        let replacement = matches!(attachment, Ok(TapAttachment::Gone)).then(|| {
+            if is_gone { Ok(TapAttachmentStatus::Gone) } else { tap.reattach().map_err(TapRepairError::from) };
+        let replacement = matches!(attachment, Ok(TapAttachmentStatus::Gone)).then(|| {
             let new = tap.recreate()?;
             guard(&new)?;
             Ok(new)
@@ -65,7 +65,7 @@ impl TapCheck {
 #[derive(Debug, thiserror::Error)]
 enum TapRepairError {
     #[error(transparent)]
-    Tap(#[from] TapError),
+    Tap(#[from] TapCreateError),
     #[error(transparent)]
     Fence(#[from] NicFenceAttachError),
 }
@@ -106,8 +106,8 @@ impl TapMonitor {
         let tap = pump.tap.name().to_owned();
         pump.update(check.status);
         let problem = match Self::repair(check, pump).await {
-            Ok(TapAttachment::OnBridge) => None,
-            Ok(place @ (TapAttachment::BackOnBridge | TapAttachment::Gone)) => {
+            Ok(TapAttachmentStatus::OnBridge) => None,
+            Ok(place @ (TapAttachmentStatus::BackOnBridge | TapAttachmentStatus::Gone)) => {
                 tracing::warn!(tap, ?place, "the TAP was removed from its bridge or its VLANs; it has been restored");
                 None
             }
@@ -123,11 +123,11 @@ impl TapMonitor {
         });
     }
 
-    async fn repair(check: TapCheck, pump: &mut FrameForwarder) -> Result<TapAttachment, TapRepairError> {
+    async fn repair(check: TapCheck, pump: &mut FrameForwarder) -> Result<TapAttachmentStatus, TapRepairError> {
         let Some(replacement) = check.replacement else { return check.attachment };
         pump.tap_is_gone = true;
         let unused = pump.replace_tap(Arc::new(replacement?));
         rtnl_lock_offload::run(move || drop(unused)).await;
-        Ok(TapAttachment::Gone)
+        Ok(TapAttachmentStatus::Gone)
     }
 }

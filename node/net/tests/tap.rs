@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::fixture::*;
-use pollux_net::{BridgeMtu, Tap, TapError, bridge_mtu, bridges};
+use pollux_net::{BridgeMtu, Tap, TapCreateError, bridge_mtu, bridges};
 
 #[test]
 fn tap_exists_until_dropped() {
@@ -23,7 +23,7 @@ fn missing_bridge_error_gives_advice() {
     in_namespace(|| async {
         let error = Tap::open("px1n0", "lan0", MTU).unwrap_err();
 
-        assert!(matches!(error, TapError::NoBridge { .. }));
+        assert!(matches!(error, TapCreateError::NoBridge { .. }));
         let text = error.to_string();
         for part in ["'lan0'", "ip link add lan0 type bridge", "available: br0"] {
             assert!(text.contains(part), "{part:?} is missing in: {text}");
@@ -37,7 +37,7 @@ fn non_bridge_interface_is_rejected() {
     in_namespace(|| async {
         let error = Tap::open("px1n0", "lo", MTU).unwrap_err();
 
-        assert!(matches!(error, TapError::NotABridge { .. }), "refused otherwise: {error}");
+        assert!(matches!(error, TapCreateError::NotABridge { .. }), "refused otherwise: {error}");
     });
 }
 
@@ -46,11 +46,11 @@ fn a_name_in_use_is_not_shared() {
     in_namespace(|| async {
         let _first = Tap::open("px1n0", BRIDGE, MTU).unwrap();
 
-        assert!(matches!(Tap::open("px1n0", BRIDGE, MTU), Err(TapError::Busy { .. })));
+        assert!(matches!(Tap::open("px1n0", BRIDGE, MTU), Err(TapCreateError::Busy { .. })));
 
         // Nor is a persistent TAP.
         ip(&["tuntap", "add", "px2n0", "mode", "tap"]);
-        assert!(matches!(Tap::open("px2n0", BRIDGE, MTU), Err(TapError::Busy { .. })));
+        assert!(matches!(Tap::open("px2n0", BRIDGE, MTU), Err(TapCreateError::Busy { .. })));
     });
 }
 
@@ -58,11 +58,11 @@ fn a_name_in_use_is_not_shared() {
 fn invalid_name_or_mtu_leaks_nothing() {
     in_namespace(|| async {
         for name in ["", "sixteen-bytes-ab", "a/b", "a b", "px%d"] {
-            assert!(matches!(Tap::open(name, BRIDGE, MTU), Err(TapError::BadName { .. })), "{name:?} was taken");
+            assert!(matches!(Tap::open(name, BRIDGE, MTU), Err(TapCreateError::BadName { .. })), "{name:?} was taken");
         }
 
-        assert!(matches!(Tap::open("px1n0", BRIDGE, 10_000_000), Err(TapError::MtuTooSmall { .. })));
-        assert!(matches!(Tap::open("px1n0", BRIDGE, 40), Err(TapError::BadMtu { .. })));
+        assert!(matches!(Tap::open("px1n0", BRIDGE, 10_000_000), Err(TapCreateError::MtuTooSmall { .. })));
+        assert!(matches!(Tap::open("px1n0", BRIDGE, 40), Err(TapCreateError::BadMtu { .. })));
         assert!(!has_interface("px1n0"));
     });
 }
@@ -109,7 +109,10 @@ fn bridge_mtu_is_smallest_uplink_mtu() {
         ip(&["link", "set", "uplink", "mtu", "4000"]);
         assert_eq!(bridge_mtu(BRIDGE).unwrap(), by("uplink", 4000));
         let error = Tap::open("px2n0", BRIDGE, 9000).unwrap_err();
-        assert!(matches!(error, TapError::MtuTooSmall { carried: 4000, mtu: 9000, .. }), "refused otherwise: {error}");
+        assert!(
+            matches!(error, TapCreateError::MtuTooSmall { carried: 4000, mtu: 9000, .. }),
+            "refused otherwise: {error}"
+        );
         assert!(error.to_string().contains("ip link set uplink mtu 9000"), "{error}");
         assert!(!has_interface("px2n0"));
         Tap::open("px2n0", BRIDGE, 4000).expect("that much it carries");
@@ -123,7 +126,7 @@ fn default_mtu_is_not_checked() {
         ip(&["link", "set", BRIDGE, "mtu", "1400"]);
 
         Tap::open("px1n0", BRIDGE, MTU).expect("as ever");
-        assert!(matches!(Tap::open("px2n0", BRIDGE, 1450), Err(TapError::MtuTooSmall { .. })));
+        assert!(matches!(Tap::open("px2n0", BRIDGE, 1450), Err(TapCreateError::MtuTooSmall { .. })));
     });
 }
 

@@ -3,7 +3,7 @@
 use std::{os::fd::OwnedFd, path::Path, process::Command};
 
 use crate::fixture::*;
-use pollux_net::{Tap, TapError, UplinkProblem, VlanConfig, VlanProblem, check_uplink, check_vlans};
+use pollux_net::{Tap, TapCreateError, UplinkProblem, VlanConfig, VlanProblem, check_uplink, check_vlans};
 use pollux_wire::id::MacAddr;
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, netlink::SocketAddrNetlink, socket_with,
@@ -17,7 +17,7 @@ const NIC: &str = "px1n0";
 fn a_bridge_that_does_not_filter_is_refused_and_left_as_it_is() {
     in_namespace(|| async {
         let before = interfaces();
-        assert!(matches!(Tap::open_with_vlans(NIC, BRIDGE, MTU, access(20)), Err(TapError::NoFiltering { .. })));
+        assert!(matches!(Tap::open_with_vlans(NIC, BRIDGE, MTU, access(20)), Err(TapCreateError::NoFiltering { .. })));
         assert_eq!(check_vlans(BRIDGE, &access(20)).unwrap(), Some(VlanProblem::NoFiltering { bridge: BRIDGE.into() }));
         assert_eq!((check_vlans(BRIDGE, &VlanConfig::default()).unwrap(), interfaces()), (None, before));
     });

@@ -17,7 +17,7 @@ pub(crate) type SystemSample = (&'static str, Vec<(BenchMetric, f64)>);
 
 /// Pollux against one peer, for one metric of one case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PeerComparison {
+pub(crate) struct CompetitorComparison {
     pub(crate) case: &'static str,
     pub(crate) metric: BenchMetric,
     pub(crate) pollux: MedianAndRange,
@@ -25,29 +25,34 @@ pub(crate) struct PeerComparison {
     pub(crate) peer_name: &'static str,
 }
 
-impl PeerComparison {
+impl CompetitorComparison {
     pub(crate) fn ratio(&self) -> f64 {
         self.pollux.median / self.peer.median
     }
 }
 
 /// Compares every metric of a case with every peer, skipping systems without samples.
-pub(crate) fn compare(case: &'static str, samples: &[SystemSample], peers: &[&'static str]) -> Vec<PeerComparison> {
+pub(crate) fn compare(
+    case: &'static str,
+    samples: &[SystemSample],
+    peers: &[&'static str],
+) -> Vec<CompetitorComparison> {
     let spread = |system: &str, metric: BenchMetric| {
         let values = samples.iter().filter(|(name, _)| *name == system).flat_map(|(_, values)| values);
         MedianAndRange::from_samples(values.filter(|(of, _)| *of == metric).map(|(_, value)| *value))
     };
     let both = |(metric, peer_name)| {
         let (pollux, peer) = (spread(POLLUX, metric)?, spread(peer_name, metric)?);
-        Some(PeerComparison { case, metric, pollux, peer, peer_name })
+        Some(CompetitorComparison { case, metric, pollux, peer, peer_name })
     };
     let metrics = samples.first().into_iter().flat_map(|(_, values)| values);
     metrics.flat_map(|&(metric, _)| peers.iter().map(move |peer| (metric, *peer))).filter_map(both).collect()
 }
 
-pub(crate) fn rows(comparisons: &[PeerComparison]) -> Vec<BenchRow> {
-    let row =
-        |it: &PeerComparison| BenchRow::new(it.case, it.metric.name, it.pollux.median, it.peer.median, it.peer_name);
+pub(crate) fn rows(comparisons: &[CompetitorComparison]) -> Vec<BenchRow> {
+    let row = |it: &CompetitorComparison| {
+        BenchRow::new(it.case, it.metric.name, it.pollux.median, it.peer.median, it.peer_name)
+    };
     comparisons.iter().map(row).collect()
 }
 

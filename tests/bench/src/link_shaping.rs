@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_lab::{Lab, LabHost};
+use pollux_lab::{Lab, LabNamespaceHost};
 
 /// Rate and MTU of the links between the nodes.
 #[derive(Debug, Clone, Copy, Args)]
@@ -20,7 +20,7 @@ impl LinkShaping {
     ///
     /// # Errors
     /// The kernel refuses, or `tc` is missing.
-    pub fn apply(self, lab: &Lab, nodes: &[&LabHost]) -> Result<()> {
+    pub fn apply(self, lab: &Lab, nodes: &[&LabNamespaceHost]) -> Result<()> {
         for node in nodes {
             if let Some(mbit) = self.link_mbit {
                 let rate = format!("{mbit}mbit");
@@ -38,7 +38,7 @@ impl LinkShaping {
     }
 }
 
-fn configure(node: &LabHost, command: &str) -> Result<()> {
+fn configure(node: &LabNamespaceHost, command: &str) -> Result<()> {
     let args: Vec<&str> = command.split(' ').collect();
     let output = node.exec(&args).with_context(|| format!("there is no `{}`; install iproute2", args[0]))?;
     ensure!(output.code == Some(0), "cannot configure the link of {}: {}", node.name(), output.stderr.trim());

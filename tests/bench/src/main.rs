@@ -25,7 +25,7 @@ mod restart_daemon;
 mod screen_overhead;
 mod snapshot;
 mod spurious_failover;
-mod storage;
+mod storage_move;
 mod testbed;
 mod traffic_meter;
 mod vm_with_volume;
@@ -54,7 +54,7 @@ enum BenchSubcommand {
     /// Migrates the same guest with Pollux, QEMU's pre-copy over TCP, and QEMU's multifd over TLS.
     Migrate(migrate::MigrationBenchOptions),
     /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
-    StorageMove(storage::StorageMoveBenchOptions),
+    StorageMove(storage_move::StorageMoveBenchOptions),
     /// Measures client requests to the same guest with and without lockstep.
     Lockstep(lockstep::LockstepBenchOptions),
     /// Migrates and protects the same guest with and without a screen.
@@ -72,7 +72,7 @@ enum BenchSubcommand {
     /// Repeatedly restarts the daemon of a VM's host, and measures the outage for its clients.
     RestartDaemon(restart_daemon::DaemonRestartBenchOptions),
     /// Watches a lockstep VM on busy hosts without failures, and counts changes of its pair: there must be none.
-    Steady(spurious_failover::SteadyStateBenchOptions),
+    Steady(spurious_failover::SpuriousFailoverOptions),
 }
 
 /// Options common to all benchmarks.
@@ -95,13 +95,13 @@ struct CommonBenchOptions {
     qemu: PathBuf,
 }
 
-struct BenchOutput {
+struct BenchReport {
     rows: serde_json::Value,
     table: String,
     verdicts: Vec<String>,
 }
 
-impl BenchOutput {
+impl BenchReport {
     fn new(rows: &impl serde::Serialize, table: String, verdicts: Vec<String>) -> Result<Self> {
         Ok(Self { rows: serde_json::to_value(rows).context("cannot encode the rows as JSON")?, table, verdicts })
     }
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchOutput> {
+fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchReport> {
     let testbed = || {
         eprintln!("bench: bringing up three nodes");
         BenchTestbed::set_up(workspace)
@@ -127,40 +127,40 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchOu
     match bench {
         BenchSubcommand::Migrate(options) => {
             let all = migrate::run(&testbed()?, &options)?;
-            BenchOutput::new(&comparison::rows(&all), migration_report::table(&all), migration_report::verdicts(&all))
+            BenchReport::new(&comparison::rows(&all), migration_report::table(&all), migration_report::verdicts(&all))
         }
         BenchSubcommand::StorageMove(options) => {
-            let all = storage::run(&testbed()?, &options)?;
-            BenchOutput::new(&comparison::rows(&all), storage::table(&all), storage::verdicts(&all))
+            let all = storage_move::run(&testbed()?, &options)?;
+            BenchReport::new(&comparison::rows(&all), storage_move::table(&all), storage_move::verdicts(&all))
         }
         BenchSubcommand::Lockstep(options) => {
             let all = lockstep::run(&testbed()?, &options)?;
-            BenchOutput::new(&lockstep::rows(&all), lockstep::table(&all), lockstep::verdicts(&all))
+            BenchReport::new(&lockstep::rows(&all), lockstep::table(&all), lockstep::verdicts(&all))
         }
         BenchSubcommand::Machine(options) => {
-            BenchOutput::plain(&qemu_checkpoint_cost::run(workspace, &options)?, qemu_checkpoint_cost::table)
+            BenchReport::plain(&qemu_checkpoint_cost::run(workspace, &options)?, qemu_checkpoint_cost::table)
         }
         BenchSubcommand::Screen(options) => {
-            BenchOutput::plain(&screen_overhead::run(&testbed()?, &options)?, screen_overhead::table)
+            BenchReport::plain(&screen_overhead::run(&testbed()?, &options)?, screen_overhead::table)
         }
         BenchSubcommand::Snapshot(options) => {
-            BenchOutput::plain(&snapshot::run(workspace, &options)?, qemu_checkpoint_cost::table)
+            BenchReport::plain(&snapshot::run(workspace, &options)?, qemu_checkpoint_cost::table)
         }
         BenchSubcommand::Failover(options) => {
-            BenchOutput::plain(&failover::run(&testbed()?, &options)?, failover::table)
+            BenchReport::plain(&failover::run(&testbed()?, &options)?, failover::table)
         }
         BenchSubcommand::Resync(options) => {
-            BenchOutput::plain(&lockstep_resync::run(&testbed()?, &options)?, lockstep_resync::table)
+            BenchReport::plain(&lockstep_resync::run(&testbed()?, &options)?, lockstep_resync::table)
         }
         BenchSubcommand::Restart(options) => {
-            BenchOutput::plain(&ha_restart::run(&testbed()?, &options)?, ha_restart::table)
+            BenchReport::plain(&ha_restart::run(&testbed()?, &options)?, ha_restart::table)
         }
         BenchSubcommand::RestartDaemon(options) => {
-            BenchOutput::plain(&restart_daemon::run(workspace, &options)?, restart_daemon::table)
+            BenchReport::plain(&restart_daemon::run(workspace, &options)?, restart_daemon::table)
         }
         BenchSubcommand::Steady(options) => {
             let result = spurious_failover::run(testbed()?, &options)?;
-            BenchOutput::new(&result, spurious_failover::table(&result), Vec::new())
+            BenchReport::new(&result, spurious_failover::table(&result), Vec::new())
         }
     }
 }
@@ -184,7 +184,7 @@ fn run(BenchCli { bench, common }: BenchCli) -> Result<ExitCode> {
     let panicked = worker.join().is_err();
     let cleared = cleanup.clear();
     let outcome = outcome.ok().filter(|_| !panicked).context("the benchmark panicked")?;
-    let BenchOutput { rows, table, verdicts } = outcome?;
+    let BenchReport { rows, table, verdicts } = outcome?;
     cleared?;
 
     if json {

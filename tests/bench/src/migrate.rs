@@ -14,7 +14,7 @@ use pollux_bench::LinkShaping;
 use pollux_probe::blackout::BlackoutReport;
 
 use crate::{
-    comparison::{BenchMetric, PeerComparison, compare},
+    comparison::{BenchMetric, CompetitorComparison, compare},
     cpu_load,
     migration_case::MigrationCase,
     migration_stats::MigrationSample,
@@ -47,7 +47,7 @@ pub(crate) struct MigrationBenchOptions {
 }
 
 /// Runs all cases. The caller tears the lab down.
-pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<PeerComparison>> {
+pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<CompetitorComparison>> {
     let cases = if options.cases.is_empty() { MigrationCase::value_variants() } else { &options.cases };
     let systems = if options.systems.is_empty() { BenchedMigrationSystem::value_variants() } else { &options.systems };
     let (runs, busy) = (options.runs, if options.busy { cpu_load::cpu_count() } else { 0 });

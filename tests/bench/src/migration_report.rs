@@ -1,7 +1,7 @@
 //! The migration report: a table, and which targets are met.
 
 use crate::{
-    comparison::{self, PeerComparison, cells},
+    comparison::{self, CompetitorComparison, cells},
     migration_case::MigrationCase,
     migration_stats::{BLACKOUT, RATE},
     migrator::BenchedMigrationSystem,
@@ -13,7 +13,7 @@ const RATE_RATIOS_MIN: [(MigrationCase, f64); 3] =
     [(MigrationCase::Idle, 1.2), (MigrationCase::Dirty50, 1.2), (MigrationCase::Random, 0.9)];
 
 /// Medians, with the range in parentheses.
-pub(crate) fn table(comparisons: &[PeerComparison]) -> String {
+pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
     let rows = comparisons.iter().map(|it| {
         let [[ours, our_range], [peer, peer_range]] = [it.pollux, it.peer].map(|side| cells(side, it.metric.digits));
         let ratio = format!("{:.2}", it.ratio());
@@ -23,7 +23,7 @@ pub(crate) fn table(comparisons: &[PeerComparison]) -> String {
 }
 
 /// A line for each target, as far as it was measured.
-pub(crate) fn verdicts(comparisons: &[PeerComparison]) -> Vec<String> {
+pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
     let mut lines = Vec::new();
     for it in comparisons.iter().filter(|it| it.metric == BLACKOUT) {
         lines.push(verdict(it, it.ratio() <= BLACKOUT_RATIO_MAX, &format!("at most {BLACKOUT_RATIO_MAX:.1}")));
@@ -36,8 +36,8 @@ pub(crate) fn verdicts(comparisons: &[PeerComparison]) -> Vec<String> {
     lines
 }
 
-fn verdict(comparison: &PeerComparison, is_met: bool, target: &str) -> String {
-    let PeerComparison { case, metric, pollux, peer, peer_name } = comparison;
+fn verdict(comparison: &CompetitorComparison, is_met: bool, target: &str) -> String {
+    let CompetitorComparison { case, metric, pollux, peer, peer_name } = comparison;
     let [ours, theirs] = [pollux, peer].map(|side| format!("{:.*}", metric.digits, side.median));
     let (met, ratio) = (if is_met { "met   " } else { "MISSED" }, comparison.ratio());
     format!("{met}  {case:7} {} {ours}, {ratio:.2} x the {theirs} of {peer_name}; the target is {target}", metric.name)
@@ -49,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    fn comparisons() -> [PeerComparison; 4] {
+    fn comparisons() -> [CompetitorComparison; 4] {
         let spread = |median: f64| MedianAndRange { median, least: median / 2.0, most: median * 2.0 };
         let medians = [
             ("idle", RATE, [1300.0, 1000.0], "qemu-multifd-tls"),
@@ -59,7 +59,7 @@ mod tests {
         ];
         medians.map(|(case, metric, medians, peer_name)| {
             let [pollux, peer] = medians.map(spread);
-            PeerComparison { case, metric, pollux, peer, peer_name }
+            CompetitorComparison { case, metric, pollux, peer, peer_name }
         })
     }
 

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Result, ensure};
 use pollux_bench::MedianAndRange;
 use pollux_chaos::cluster::cli_json::{ClusterStatusJson, Failover, Failovers};
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use serde::Serialize;
 
 use crate::testbed::BenchTestbed;
@@ -44,7 +44,7 @@ pub(crate) fn summarize(case: &'static str, kills: &[PhaseTimes]) -> Vec<OutageP
 /// failover had that as its target.
 pub(crate) fn wait_for_failover(
     testbed: &BenchTestbed,
-    via: &LabHost,
+    via: &LabNamespaceHost,
     kind: fn(Failovers) -> Option<Failover>,
     failed_node: &str,
 ) -> Result<Failover> {

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use pollux_bench::ChildGuard;
 use pollux_chaos::judge::probe_verdict::ProbeReports;
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use pollux_probe::blackout::BlackoutReport;
 
 use crate::testbed::BenchTestbed;
@@ -59,6 +59,6 @@ pub(crate) fn check_rules(report: &BlackoutReport, boot: &str) -> Result<()> {
 }
 
 /// True if real-time scheduling is allowed on this host.
-fn can_use_realtime(host: &LabHost) -> bool {
+fn can_use_realtime(host: &LabNamespaceHost) -> bool {
     host.exec(&["chrt", "--fifo", "1", "true"]).is_ok_and(|output| output.code == Some(0))
 }

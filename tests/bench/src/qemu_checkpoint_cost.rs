@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::{
     disk_server,
     migrator::{
-        qemu_command_line::{BenchQemuConfig, Disk, QemuMigrationRole},
+        qemu_command_line::{BenchQemuConfig, BenchQemuDisk, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap},
     },
     testbed::{BenchTestbed, BenchWorkspace},
@@ -42,12 +42,12 @@ pub(crate) struct CheckpointBenchOptions {
     runs: u32,
     /// Compare only this variant; repeatable [default: all of them].
     #[arg(long = "case", value_enum)]
-    cases: Vec<DeviceVariant>,
+    cases: Vec<BenchedQemuVariant>,
 }
 
 /// A machine that differs from Pollux's in one way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum DeviceVariant {
+enum BenchedQemuVariant {
     /// Virtio devices save the registers of all their possible queues, as by default.
     AllQueues,
     /// Virtio devices are notified through eventfds, as by default.
@@ -58,7 +58,7 @@ enum DeviceVariant {
     VhostUserBlk,
 }
 
-impl DeviceVariant {
+impl BenchedQemuVariant {
     fn name(self) -> &'static str {
         match self {
             Self::AllQueues => "all-queues",
@@ -73,18 +73,18 @@ impl DeviceVariant {
 pub(crate) fn run(workspace: &BenchWorkspace, options: &CheckpointBenchOptions) -> Result<Vec<BenchRow>> {
     let testbed = BenchTestbed::set_up(workspace)?;
     create_tap(&testbed.source)?;
-    let variants = if options.cases.is_empty() { DeviceVariant::value_variants() } else { &options.cases };
+    let variants = if options.cases.is_empty() { BenchedQemuVariant::value_variants() } else { &options.cases };
     let mut samples = Vec::new();
     for run in 1..=options.runs {
         for variant in [None].into_iter().chain(variants.iter().copied().map(Some)) {
-            let what = format!("{run}/{} {:14}", options.runs, variant.map_or("pollux", DeviceVariant::name));
+            let what = format!("{run}/{} {:14}", options.runs, variant.map_or("pollux", BenchedQemuVariant::name));
             let values @ [pause, writes] = measure(&testbed, variant).with_context(|| format!("{what} failed"))?;
             eprintln!("bench: {what} a pause takes {pause:.2} ms; {writes:.0} writes a second");
             samples.push((variant, values));
         }
     }
     let median = |of, at: usize| median(samples.iter().filter(|it| it.0 == of).map(|it| it.1[at]));
-    let row = |at, variant: DeviceVariant| {
+    let row = |at, variant: BenchedQemuVariant| {
         Some(BenchRow::new("idle", METRICS[at], median(None, at)?, median(Some(variant), at)?, variant.name()))
     };
     Ok((0..METRICS.len()).flat_map(|at| variants.iter().filter_map(move |variant| row(at, *variant))).collect())
@@ -100,20 +100,22 @@ pub(crate) fn table(rows: &[BenchRow]) -> String {
 }
 
 /// Boots one machine, and takes its [`METRICS`].
-fn measure(testbed: &BenchTestbed, variant: Option<DeviceVariant>) -> Result<[f64; 2]> {
+fn measure(testbed: &BenchTestbed, variant: Option<BenchedQemuVariant>) -> Result<[f64; 2]> {
     let socket = testbed.files.join("disk.socket");
-    let by_vhost = variant == Some(DeviceVariant::VhostUserBlk);
+    let by_vhost = variant == Some(BenchedQemuVariant::VhostUserBlk);
     let _server = serve(testbed, &socket, by_vhost)?;
     let can_shorten = testbed.runtime.block_on(pollux_qemu::known_virtio_options(&testbed.programs.qemu))?.short_states;
     let machine = BenchQemuConfig {
-        disk: Some(if by_vhost { Disk::VhostUser(&socket) } else { Disk::Nbd(&socket) }),
-        chipset: if variant == Some(DeviceVariant::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
+        disk: Some(if by_vhost { BenchQemuDisk::VhostUser(&socket) } else { BenchQemuDisk::Nbd(&socket) }),
+        chipset: if variant == Some(BenchedQemuVariant::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
         virtio: match variant {
-            Some(DeviceVariant::AllQueues) => ",ioeventfd=off",
-            Some(DeviceVariant::Ioeventfd) if !can_shorten => "",
+            Some(BenchedQemuVariant::AllQueues) => ",ioeventfd=off",
+            Some(BenchedQemuVariant::Ioeventfd) if !can_shorten => "",
             _ if !can_shorten => ",ioeventfd=off",
-            Some(DeviceVariant::Ioeventfd) => ",migrate-extra=off",
-            Some(DeviceVariant::Slim | DeviceVariant::VhostUserBlk) | None => ",migrate-extra=off,ioeventfd=off",
+            Some(BenchedQemuVariant::Ioeventfd) => ",migrate-extra=off",
+            Some(BenchedQemuVariant::Slim | BenchedQemuVariant::VhostUserBlk) | None => {
+                ",migrate-extra=off,ioeventfd=off"
+            }
         },
         ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
     };

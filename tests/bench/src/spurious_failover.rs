@@ -28,7 +28,7 @@ const WINDOW: Duration = Duration::from_mins(10);
 
 /// Length of the run, and what keeps the hosts busy.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct SteadyStateBenchOptions {
+pub(crate) struct SpuriousFailoverOptions {
     /// Minutes to watch.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     minutes: u64,
@@ -57,7 +57,7 @@ enum ProtectionMode {
 
 /// The findings.
 #[derive(Debug, Serialize)]
-pub(crate) struct SteadyStateBenchResult {
+pub(crate) struct SpuriousFailoverFindings {
     minutes: f64,
     /// Log entries that changed the VM's owner or secondary.
     changes: u64,
@@ -104,7 +104,7 @@ struct VmShowSecondary {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(mut testbed: BenchTestbed, options: &SteadyStateBenchOptions) -> Result<SteadyStateBenchResult> {
+pub(crate) fn run(mut testbed: BenchTestbed, options: &SpuriousFailoverOptions) -> Result<SpuriousFailoverFindings> {
     testbed.with_agent = !options.no_agent;
     let vm = LockstepBenchVm::start(&testbed)?;
     match options.protect {
@@ -120,7 +120,7 @@ pub(crate) fn run(mut testbed: BenchTestbed, options: &SteadyStateBenchOptions) 
     Ok(result)
 }
 
-fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<SteadyStateBenchResult> {
+fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<SpuriousFailoverFindings> {
     let (mut guest, first) = (testbed.connect(RESPONSE_TIMEOUT)?, current_pair(testbed)?);
     let (mut pair, mut polled) = (first.clone(), Instant::now());
     let (mut unprotected, mut answers, mut longest) = (0, 0, Duration::ZERO);
@@ -152,7 +152,7 @@ fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<Ste
         }
         thread::sleep(REQUEST_INTERVAL);
     }
-    Ok(SteadyStateBenchResult {
+    Ok(SpuriousFailoverFindings {
         minutes: started.elapsed().as_secs_f64() / 60.0,
         changes: pair.generation - first.generation,
         unprotected,
@@ -168,8 +168,8 @@ fn current_pair(testbed: &BenchTestbed) -> Result<VmOwnerAndSecondary> {
 }
 
 /// One line per metric.
-pub(crate) fn table(result: &SteadyStateBenchResult) -> String {
-    let SteadyStateBenchResult { minutes, changes, unprotected, answers, longest_wait_ms, .. } = result;
+pub(crate) fn table(result: &SpuriousFailoverFindings) -> String {
+    let SpuriousFailoverFindings { minutes, changes, unprotected, answers, longest_wait_ms, .. } = result;
     format!(
         "watched for             {minutes:.0} min\nchanges of its nodes    {changes}\nseen without protection {unprotected}\n\
          answers to a client     {answers}\nlongest wait for one    {longest_wait_ms:.0} ms"

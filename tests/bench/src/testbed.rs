@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use pollux_chaos::lab::teardown_watchdog::TeardownWatchdog;
-use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName, leftovers};
+use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabName, LabNamespaceHost, leftovers};
 use pollux_probe::guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -71,24 +71,24 @@ pub(crate) struct BenchWorkspace {
 
 /// Cleans up a workspace. Owned by the main thread.
 #[derive(Debug)]
-pub(crate) struct WorkspaceCleanup {
+pub(crate) struct BenchWorkspaceCleanup {
     lab: LabName,
     files: TempDir,
     sweeper: TeardownWatchdog,
 }
 
 impl BenchWorkspace {
-    pub(crate) fn create(programs: BenchProgramPaths, runtime: Handle) -> Result<(Self, WorkspaceCleanup)> {
+    pub(crate) fn create(programs: BenchProgramPaths, runtime: Handle) -> Result<(Self, BenchWorkspaceCleanup)> {
         let lab: LabName = format!("bench{}", std::process::id()).parse()?;
         let files = TempDir::with_prefix("pollux-bench.").context("cannot create a temporary directory")?;
         let path = files.path().to_owned();
         let sweeper =
             TeardownWatchdog::spawn(SWEEP, &[programs.pollux.as_ref(), lab.as_str().as_ref(), path.as_ref()])?;
-        Ok((Self { lab: lab.clone(), files: path, programs, runtime }, WorkspaceCleanup { lab, files, sweeper }))
+        Ok((Self { lab: lab.clone(), files: path, programs, runtime }, BenchWorkspaceCleanup { lab, files, sweeper }))
     }
 }
 
-impl WorkspaceCleanup {
+impl BenchWorkspaceCleanup {
     /// Tears down whatever exists.
     pub(crate) fn clear(mut self) -> Result<()> {
         Lab::down(&self.lab)?;
@@ -104,11 +104,11 @@ impl WorkspaceCleanup {
 #[derive(Debug)]
 pub(crate) struct BenchTestbed {
     pub(crate) lab: Lab,
-    pub(crate) source: LabHost,
-    pub(crate) target: LabHost,
+    pub(crate) source: LabNamespaceHost,
+    pub(crate) target: LabNamespaceHost,
     /// For the quorum.
-    pub(crate) third: LabHost,
-    pub(crate) client: LabHost,
+    pub(crate) third: LabNamespaceHost,
+    pub(crate) client: LabNamespaceHost,
     pub(crate) files: PathBuf,
     pub(crate) programs: BenchProgramPaths,
     pub(crate) runtime: Handle,
@@ -126,11 +126,11 @@ impl BenchTestbed {
         Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true })
     }
 
-    pub(crate) fn nodes(&self) -> [&LabHost; 3] {
+    pub(crate) fn nodes(&self) -> [&LabNamespaceHost; 3] {
         [&self.source, &self.target, &self.third]
     }
 
-    pub(crate) fn node(&self, name: &str) -> Result<&LabHost> {
+    pub(crate) fn node(&self, name: &str) -> Result<&LabNamespaceHost> {
         let found = self.nodes().into_iter().find(|node| node.name() == name);
         found.with_context(|| format!("there is no node {name:?}"))
     }
@@ -171,7 +171,7 @@ impl BenchTestbed {
         self.pollux_on(&self.source, args)
     }
 
-    pub(crate) fn pollux_on(&self, node: &LabHost, args: &[&str]) -> Result<Value> {
+    pub(crate) fn pollux_on(&self, node: &LabNamespaceHost, args: &[&str]) -> Result<Value> {
         let program = self.programs.pollux.to_string_lossy();
         let argv: Vec<&str> = [&*program].into_iter().chain(args.iter().copied()).chain(["-o", "json"]).collect();
         let json = Self::run_on(node, &argv)?;
@@ -179,7 +179,7 @@ impl BenchTestbed {
     }
 
     /// Runs a command on a host, and returns its output if it succeeds.
-    pub(crate) fn run_on(host: &LabHost, argv: &[&str]) -> Result<String> {
+    pub(crate) fn run_on(host: &LabNamespaceHost, argv: &[&str]) -> Result<String> {
         let output = host.exec(argv)?;
         ensure!(output.code == Some(0), "`{}` on {} failed: {}", argv.join(" "), host.name(), output.stderr.trim());
         Ok(output.stdout)
@@ -187,7 +187,7 @@ impl BenchTestbed {
 }
 
 /// The address of a node on the network between the nodes.
-pub(crate) fn node_address(host: &LabHost) -> Result<String> {
+pub(crate) fn node_address(host: &LabNamespaceHost) -> Result<String> {
     let output = BenchTestbed::run_on(host, &["ip", "-brief", "-4", "address", "show", "cluster0"])?;
     let address = output.split_whitespace().nth(2).and_then(|network| network.split('/').next());
     Ok(address.with_context(|| format!("{} has no address: {output:?}", host.name()))?.to_owned())

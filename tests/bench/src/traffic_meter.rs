@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use pollux_chaos::cancellation_flag::CancellationFlag;
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use pollux_probe::interface_counters;
 
 /// The cluster interface.
@@ -49,7 +49,7 @@ pub(crate) struct MigrationTraffic {
 
 impl MigrationTrafficMeter {
     /// Starts sampling the source's interface.
-    pub(crate) fn start(source: &LabHost) -> Self {
+    pub(crate) fn start(source: &LabNamespaceHost) -> Self {
         let stop = CancellationFlag::default();
         let (source, until) = (source.clone(), stop.clone());
         let sampling = thread::spawn(move || source.in_netns(|| sample(&until))?);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::Result;
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 
 use crate::{
     migrator::{CPU, MACHINE, VCPUS},
@@ -17,7 +17,10 @@ const POOL: &str = "bench";
 pub(crate) const MEMORY_MIB: u32 = 256;
 
 /// Creates a pool on each of these nodes.
-pub(crate) fn create_pools<'a>(testbed: &BenchTestbed, nodes: impl IntoIterator<Item = &'a LabHost>) -> Result<()> {
+pub(crate) fn create_pools<'a>(
+    testbed: &BenchTestbed,
+    nodes: impl IntoIterator<Item = &'a LabNamespaceHost>,
+) -> Result<()> {
     for node in nodes {
         let directory = testbed.files.join(format!("pool-{}", node.name()));
         fs::create_dir(&directory)?;

@@ -29,7 +29,7 @@ pub struct ModuleViolations {
 /// If the source cannot be read.
 #[must_use]
 pub fn inspect(src: &Path) -> ModuleViolations {
-    let mut reader = ModuleVisitor { folder: src.to_owned(), ..ModuleVisitor::default() };
+    let mut reader = ModuleGraphBuilder { folder: src.to_owned(), ..ModuleGraphBuilder::default() };
     reader.read(&src.join("lib.rs"));
     let string_errors = std::mem::take(&mut reader.string_errors);
     let uses = reader.into_graph();
@@ -55,7 +55,7 @@ fn reachable_from(module: &str, uses: &ModuleGraph) -> BTreeSet<String> {
 
 /// Walks the source from the crate root.
 #[derive(Debug, Default)]
-struct ModuleVisitor {
+struct ModuleGraphBuilder {
     /// Path of the current module.
     current: Vec<String>,
     /// The folder of the modules below it.
@@ -71,7 +71,7 @@ struct ModuleVisitor {
     string_errors: BTreeSet<String>,
 }
 
-impl ModuleVisitor {
+impl ModuleGraphBuilder {
     fn read(&mut self, file: &Path) {
         let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let source = syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -116,7 +116,7 @@ impl ModuleVisitor {
     }
 }
 
-impl<'ast> Visit<'ast> for ModuleVisitor {
+impl<'ast> Visit<'ast> for ModuleGraphBuilder {
     fn visit_item_mod(&mut self, module: &'ast ItemMod) {
         if is_test(&module.attrs) {
             return;

@@ -45,14 +45,14 @@ pollux: api cli daemon state-dir web wire
 const KNOWN_CYCLES: &str = "
 state: apply command feature_level refusal validation volume
 state: hotplug_ports vm
-raft: consensus election_state ha_lease_grants leader linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose store
+raft: consensus election_state ha_lease_grants leader_tracking linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose store
 link: dial dial_errors endpoint hello join_server listener stream_dispatch
 link: congestion_close_bypass quic_config
 vm: core role
 qemu: boot_files machine_config
 qemu: device_checkpoint device_state machine
 qemu: fork_exec spawner
-agent: actor actor_registry console machine_worker
+agent: actor actor_registry console hypervisor_worker
 agent: qemu vm_admission_check
 replication: guest_traits memory_verification
 net: bridge_mtu netlink

@@ -21,15 +21,15 @@ const FIRST_SEED: u64 = 10_000;
 #[serde(rename_all = "lowercase")]
 pub enum EvidenceEntry {
     /// A finished slice of work.
-    Slice(FinishedProofSlice),
+    Slice(FinishedSoakSlice),
     /// A violation was fixed.
-    Mended(FixedViolation),
+    Mended(FixedSafetyViolation),
 }
 
 /// The kinds of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ProofWorkKind {
+pub enum SoakTestKind {
     /// Simulated migrations, lockstep and restarts.
     Protocol,
     /// A simulated volume.
@@ -44,7 +44,7 @@ pub enum ProofWorkKind {
 
 /// A finished slice of work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FinishedProofSlice {
+pub struct FinishedSoakSlice {
     /// Commit of the source.
     pub commit: String,
     /// Level of its log.
@@ -52,7 +52,7 @@ pub struct FinishedProofSlice {
     /// End of the slice, such as `2026-12-24T13:00:00Z`.
     pub date: String,
     /// Kind of the work.
-    pub work: ProofWorkKind,
+    pub work: SoakTestKind,
     /// First seed.
     pub from: u64,
     /// Number of seeds. A lab has one.
@@ -63,7 +63,7 @@ pub struct FinishedProofSlice {
     /// Duration.
     pub seconds: u64,
     /// Machine that it ran on.
-    pub machine: ProofHostInfo,
+    pub machine: SoakTestHostInfo,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, FaultHits>,
     /// Number of times that each milestone was reached, for all that there are.
@@ -81,7 +81,7 @@ pub struct FinishedProofSlice {
 
 /// A machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ProofHostInfo {
+pub struct SoakTestHostInfo {
     /// Number of CPUs.
     pub cores: u64,
     /// Memory, in GiB.
@@ -93,14 +93,14 @@ pub struct ProofHostInfo {
 
 /// A violation that was fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FixedViolation {
-    /// Its name, as [`FinishedProofSlice::violation_name`] gives it.
+pub struct FixedSafetyViolation {
+    /// Its name, as [`FinishedSoakSlice::violation_name`] gives it.
     pub rule: String,
     /// Its regression test.
     pub test: String,
 }
 
-impl ProofWorkKind {
+impl SoakTestKind {
     /// Its name in one word, as `deploy/sim` has it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -120,7 +120,7 @@ impl ProofWorkKind {
     }
 }
 
-impl fmt::Display for ProofWorkKind {
+impl fmt::Display for SoakTestKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lab(nodes) => write!(f, "lab of {nodes} nodes"),
@@ -129,11 +129,11 @@ impl fmt::Display for ProofWorkKind {
     }
 }
 
-impl FinishedProofSlice {
+impl FinishedSoakSlice {
     /// The command that repeats it, at its commit.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        let ProofWorkKind::Lab(nodes) = self.work else {
+        let SoakTestKind::Lab(nodes) = self.work else {
             return format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds);
         };
         let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
@@ -150,7 +150,7 @@ impl FinishedProofSlice {
 
 /// The first seed that this kind of work has not tried.
 #[must_use]
-pub fn next_seed(evidence: &[EvidenceEntry], work: ProofWorkKind) -> u64 {
+pub fn next_seed(evidence: &[EvidenceEntry], work: SoakTestKind) -> u64 {
     let end = |entry: &EvidenceEntry| match entry {
         EvidenceEntry::Slice(slice) if slice.work.name() == work.name() => Some(slice.from + slice.seeds),
         EvidenceEntry::Slice(_) | EvidenceEntry::Mended(_) => None,
@@ -195,7 +195,7 @@ pub fn append(path: &Path, entry: &EvidenceEntry) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ProofWorkKind::*, *};
+    use super::{SoakTestKind::*, *};
     use crate::evidence_totals::tests::slice;
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
         assert!(read(&path).unwrap().is_empty());
         let entries = [
             EvidenceEntry::Slice(slice(Lab(30), 7)),
-            EvidenceEntry::Mended(FixedViolation { rule: "lab-7".into(), test: "a_test".into() }),
+            EvidenceEntry::Mended(FixedSafetyViolation { rule: "lab-7".into(), test: "a_test".into() }),
         ];
         entries.iter().for_each(|entry| append(&path, entry).unwrap());
         assert_eq!(read(&path).unwrap(), entries);
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(slice(Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
         assert_eq!(slice(Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
         assert_eq!(slice(Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
-        let small = FinishedProofSlice { vms: Some(2), ..slice(Lab(3), 5) };
+        let small = FinishedSoakSlice { vms: Some(2), ..slice(Lab(3), 5) };
         assert_eq!(small.replay_command(), "deploy/chaos --seed 5 --for 2m --vms 2");
     }
 }

@@ -5,28 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use pollux_chaos::judge::verdict::ChaosVerdict;
 use pollux_sim::{FailedSeed, FaultHits};
 
-use crate::evidence::{EvidenceEntry, FinishedProofSlice, FixedViolation, ProofHostInfo, ProofWorkKind};
+use crate::evidence::{EvidenceEntry, FinishedSoakSlice, FixedSafetyViolation, SoakTestHostInfo, SoakTestKind};
 
 /// Totals over all evidence.
 #[derive(Debug, Default)]
 pub struct EvidenceTotals<'a> {
     /// By the kind of work.
-    pub by_kind: BTreeMap<ProofWorkKind, EvidenceTotalsPerKind<'a>>,
+    pub by_kind: BTreeMap<SoakTestKind, EvidenceTotalsPerKind<'a>>,
     /// By commit, in the order of the evidence.
     pub commits: Vec<EvidenceTotalsPerCommit<'a>>,
     /// Unfixed violations, each with the last slice that found it.
-    pub open: Vec<(&'a FinishedProofSlice, &'a FailedSeed)>,
+    pub open: Vec<(&'a FinishedSoakSlice, &'a FailedSeed)>,
     /// Fixed violations.
-    pub fixed: Vec<&'a FixedViolation>,
+    pub fixed: Vec<&'a FixedSafetyViolation>,
     /// Machines that it was made on.
-    pub machines: BTreeSet<ProofHostInfo>,
+    pub machines: BTreeSet<SoakTestHostInfo>,
 }
 
 /// The slices of one kind of work.
 #[derive(Clone, Debug)]
 pub struct EvidenceTotalsPerKind<'a> {
     /// The last one.
-    pub last: &'a FinishedProofSlice,
+    pub last: &'a FinishedSoakSlice,
     /// Number of seeds. Each lab has one.
     pub seeds: u64,
     /// Duration of all.
@@ -54,7 +54,7 @@ pub struct EvidenceTotalsPerCommit<'a> {
     pub real: u64,
 }
 
-impl FinishedProofSlice {
+impl FinishedSoakSlice {
     /// Number of faults.
     #[must_use]
     pub fn total(&self) -> u64 {
@@ -87,7 +87,7 @@ impl<'a> EvidenceTotals<'a> {
         totals
     }
 
-    fn add(&mut self, slice: &'a FinishedProofSlice) {
+    fn add(&mut self, slice: &'a FinishedSoakSlice) {
         let blank = || EvidenceTotalsPerKind {
             last: slice,
             seeds: 0,
@@ -108,19 +108,17 @@ impl<'a> EvidenceTotals<'a> {
         self.machines.insert(slice.machine);
         let known = self.commits.iter().position(|known| known.commit == slice.commit);
         let at = known.unwrap_or_else(|| {
-            let FinishedProofSlice { commit, level, date, .. } = slice;
+            let FinishedSoakSlice { commit, level, date, .. } = slice;
             self.commits.push(EvidenceTotalsPerCommit { commit, level: *level, date, simulated: 0, real: 0 });
             self.commits.len() - 1
         });
         let commit = &mut self.commits[at];
         commit.date = &slice.date;
         match slice.work {
-            ProofWorkKind::Lab(_) => commit.real += slice.total(),
-            ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster => {
-                commit.simulated += slice.total()
-            }
+            SoakTestKind::Lab(_) => commit.real += slice.total(),
+            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster => commit.simulated += slice.total(),
             // These test only who may inject a fault, and touch no VM.
-            ProofWorkKind::Chaos => {}
+            SoakTestKind::Chaos => {}
         }
     }
 
@@ -135,12 +133,12 @@ impl<'a> EvidenceTotals<'a> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::{ProofWorkKind::*, *};
+    use super::{SoakTestKind::*, *};
 
     /// A slice that broke no rule.
-    pub(crate) fn slice(work: ProofWorkKind, from: u64) -> FinishedProofSlice {
+    pub(crate) fn slice(work: SoakTestKind, from: u64) -> FinishedSoakSlice {
         let hits = FaultHits { faults: 40, lockstep: 7, restart: 0, none: 3 };
-        FinishedProofSlice {
+        FinishedSoakSlice {
             commit: "c0ffee0000000000000000000000000000000000".into(),
             level: 5,
             date: "2026-12-24T13:00:00Z".into(),
@@ -149,7 +147,7 @@ pub(crate) mod tests {
             seeds: if work.is_lab() { 1 } else { 100 },
             seconds: 120,
             vms: None,
-            machine: ProofHostInfo { cores: 2, memory_gib: 24, kvm: work.is_lab().then_some(false) },
+            machine: SoakTestHostInfo { cores: 2, memory_gib: 24, kvm: work.is_lab().then_some(false) },
             faults: [("crash".to_owned(), hits), ("cut".to_owned(), FaultHits::default())].into(),
             milestones: if work.is_lab() { BTreeMap::new() } else { [("rare-moment".to_owned(), 2)].into() },
             verdict: ChaosVerdict::Pass,
@@ -159,15 +157,15 @@ pub(crate) mod tests {
     }
 
     /// The same, with a seed that broke a rule.
-    pub(crate) fn broken(work: ProofWorkKind, seed: u64) -> FinishedProofSlice {
+    pub(crate) fn broken(work: SoakTestKind, seed: u64) -> FinishedSoakSlice {
         let (what, replay) = ("the guest | ran twice\nat once".to_owned(), "deploy/sim protocol".to_owned());
         let broken = vec![FailedSeed { seed, what, replay }];
-        FinishedProofSlice { verdict: ChaosVerdict::Fail, broken, ..slice(work, seed) }
+        FinishedSoakSlice { verdict: ChaosVerdict::Fail, broken, ..slice(work, seed) }
     }
 
     #[test]
     fn slices_add_up_by_work_and_by_commit() {
-        let other = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
+        let other = FinishedSoakSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
         let evidence = [slice(Protocol, 0), slice(Protocol, 100), other, slice(Lab(3), 1)];
         let evidence = evidence.map(EvidenceEntry::Slice);
         let totals = EvidenceTotals::from_entries(&evidence);
@@ -184,7 +182,7 @@ pub(crate) mod tests {
         let found = [broken(Protocol, 7), broken(Lab(3), 7)].map(EvidenceEntry::Slice);
         assert_eq!(EvidenceTotals::from_entries(&found).open.len(), 2);
         let fixed =
-            EvidenceEntry::Mended(FixedViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() });
+            EvidenceEntry::Mended(FixedSafetyViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() });
         let evidence = [&found[..], &[fixed]].concat();
         let totals = EvidenceTotals::from_entries(&evidence);
         assert_eq!((totals.open.len(), totals.open[0].0.work, totals.fixed.len()), (1, Lab(3), 1));

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! - [`evidence`] is the file and its types. Pure, except for reading and appending.
-//! - [`slice_schedule`] chooses the next slice. Pure.
+//! - [`soak_schedule`] chooses the next slice. Pure.
 //! - [`slice`](mod@slice) runs one in a separate process, so that a crash is a finding too. [`signals`] end it early.
 //! - [`provenance`] identifies the commit and the machine.
 //! - [`evidence_totals`] aggregates the evidence, and [`markdown_report`] renders it. Pure.
@@ -22,4 +22,4 @@ pub mod markdown_report;
 pub mod provenance;
 pub mod signals;
 pub mod slice;
-pub mod slice_schedule;
+pub mod soak_schedule;

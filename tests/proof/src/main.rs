@@ -12,17 +12,17 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
     judge::verdict::ChaosVerdict,
-    lab::guests::{GUESTS, PROTECTED_GUESTS},
+    lab::guest_definitions::{GUESTS, PROTECTED_GUESTS},
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
-    evidence::{self, EvidenceEntry, FinishedProofSlice, FixedViolation},
+    evidence::{self, EvidenceEntry, FinishedSoakSlice, FixedSafetyViolation},
     evidence_totals::EvidenceTotals,
     markdown_report::page,
     provenance,
     signals::SignalForwarder,
-    slice::{ProofSliceOutcome, ProofSliceRunner},
-    slice_schedule::{ProofWorkFilter, SoakTestRotation},
+    slice::{SoakSliceOutcome, SoakSliceRunner},
+    soak_schedule::{SoakTestFilter, SoakTestRotation},
 };
 use pollux_state::feature_level::LEVEL;
 
@@ -33,13 +33,13 @@ use pollux_state::feature_level::LEVEL;
 /// Exit code: 0 every slice passed, 11 one violated a rule, 12 none did, but one was inconclusive or could not run.
 #[derive(Debug, Parser)]
 #[command(name = "deploy/prove")]
-struct ProofCli {
+struct SoakTestCli {
     /// Duration, such as 10m or 8h. A lab's last fault runs to completion.
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Run only this kind of work.
     #[arg(long)]
-    only: Option<ProofWorkFilter>,
+    only: Option<SoakTestFilter>,
     /// Nodes of each lab.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
@@ -61,12 +61,12 @@ struct ProofCli {
 }
 
 /// The files of the proof.
-struct ProofFilePaths {
+struct EvidenceFilePaths {
     evidence: PathBuf,
     page: PathBuf,
 }
 
-impl ProofFilePaths {
+impl EvidenceFilePaths {
     fn write_page(&self) -> Result<()> {
         let text = page(&evidence::read(&self.evidence)?, LEVEL);
         fs::write(&self.page, text).with_context(|| format!("cannot write {}", self.page.display()))
@@ -80,11 +80,12 @@ impl ProofFilePaths {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let cli = ProofCli::parse();
+    let cli = SoakTestCli::parse();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let files = ProofFilePaths { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
+    let files =
+        EvidenceFilePaths { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
     let done = match (cli.mended.clone().zip(cli.test.clone()), cli.write) {
-        (Some((rule, test)), _) => mark_fixed(&files, FixedViolation { rule, test }).map(|()| ChaosVerdict::Pass),
+        (Some((rule, test)), _) => mark_fixed(&files, FixedSafetyViolation { rule, test }).map(|()| ChaosVerdict::Pass),
         (None, true) => files.write_page().map(|()| ChaosVerdict::Pass),
         (None, false) => prove(&cli, root, &files).await,
     };
@@ -97,7 +98,7 @@ async fn main() -> ExitCode {
     }
 }
 
-fn mark_fixed(files: &ProofFilePaths, fixed: FixedViolation) -> Result<()> {
+fn mark_fixed(files: &EvidenceFilePaths, fixed: FixedSafetyViolation) -> Result<()> {
     let known = evidence::read(&files.evidence)?;
     let open: Vec<String> =
         EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();
@@ -106,11 +107,11 @@ fn mark_fixed(files: &ProofFilePaths, fixed: FixedViolation) -> Result<()> {
     files.add(&EvidenceEntry::Mended(fixed))
 }
 
-async fn prove(cli: &ProofCli, root: PathBuf, files: &ProofFilePaths) -> Result<ChaosVerdict> {
+async fn prove(cli: &SoakTestCli, root: PathBuf, files: &EvidenceFilePaths) -> Result<ChaosVerdict> {
     let programs = env::current_exe().context("cannot determine the path of this program")?;
     let programs = programs.parent().context("this program's path has no parent directory")?.to_owned();
     let (commit, machine) = (provenance::commit(&root)?, provenance::machine()?);
-    let runner = ProofSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
+    let runner = SoakSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
     let mut signals = SignalForwarder::listen().context("cannot install signal handlers")?;
     let mut schedule = SoakTestRotation { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
     let (started, mut worst) = (Instant::now(), ChaosVerdict::Pass);
@@ -119,18 +120,18 @@ async fn prove(cli: &ProofCli, root: PathBuf, files: &ProofFilePaths) -> Result<
     {
         let seed = evidence::next_seed(&evidence::read(&files.evidence)?, work);
         let slice = match runner.run(work, seed, time, &mut signals).await? {
-            ProofSliceOutcome::Evidence(slice) => slice,
-            ProofSliceOutcome::Crashed(slice) => {
+            SoakSliceOutcome::Evidence(slice) => slice,
+            SoakSliceOutcome::Crashed(slice) => {
                 schedule.skipped.push(work);
                 slice
             }
-            ProofSliceOutcome::NotRun(reason) => {
+            SoakSliceOutcome::NotRun(reason) => {
                 eprintln!("deploy/prove: {work}: {reason}; continuing without it");
                 worst = worst.max(ChaosVerdict::Inconclusive);
                 schedule.skipped.push(work);
                 continue;
             }
-            ProofSliceOutcome::Interrupted => break,
+            SoakSliceOutcome::Interrupted => break,
         };
         print_slice(&slice);
         // An interrupted lab is expected to be inconclusive.
@@ -144,8 +145,8 @@ async fn prove(cli: &ProofCli, root: PathBuf, files: &ProofFilePaths) -> Result<
 }
 
 /// Prints to standard output, ignoring errors: the evidence is written even if the reader is gone.
-fn print_slice(slice: &FinishedProofSlice) {
-    let FinishedProofSlice { work, from, seeds, seconds, verdict, .. } = slice;
+fn print_slice(slice: &FinishedSoakSlice) {
+    let FinishedSoakSlice { work, from, seeds, seconds, verdict, .. } = slice;
     let (verdict, faults) = (verdict.as_str(), slice.total());
     let mut text = format!("{verdict}  {work}, {seeds} seeds starting at {from}, {faults} faults in {seconds} s");
     text.extend(slice.open.iter().map(|reason| format!(": {reason}")));

@@ -8,7 +8,7 @@ use pollux_chaos::{judge::verdict::ChaosVerdict, output::formatting::format_coun
 use pollux_sim::FaultHits;
 
 use crate::{
-    evidence::{EvidenceEntry, FinishedProofSlice, ProofHostInfo, ProofWorkKind},
+    evidence::{EvidenceEntry, FinishedSoakSlice, SoakTestHostInfo, SoakTestKind},
     evidence_totals::{EvidenceTotals, EvidenceTotalsPerCommit},
 };
 
@@ -94,7 +94,7 @@ fn summary(text: &mut String, totals: &EvidenceTotals<'_>, level: u32) {
         let open = totals.open.iter().filter(|(slice, _)| slice.work.is_lab() == in_labs).count();
         row!(text, "| {name} | {} | {} | {open} |", format_count(all), format_count(current));
     }
-    if totals.by_kind.contains_key(&ProofWorkKind::Chaos) {
+    if totals.by_kind.contains_key(&SoakTestKind::Chaos) {
         row!(
             text,
             "\nThese totals leave out the simulation **chaos**: it tests the permission logic of fault injection, and touches no VM."
@@ -182,25 +182,23 @@ fn commits(text: &mut String, totals: &EvidenceTotals<'_>) {
 }
 
 /// Describes a kind of work, and which parts of it are real.
-fn describe(work: ProofWorkKind) -> String {
+fn describe(work: SoakTestKind) -> String {
     let what = match work {
-        ProofWorkKind::Protocol => {
+        SoakTestKind::Protocol => {
             "migrations, lockstep, restarts: real state machine and VM cores; modelled log, links and guests"
         }
-        ProofWorkKind::Volume => "a mirrored volume: real mirror and dirty bitmap; modelled disks, links and guest",
-        ProofWorkKind::Cluster => {
+        SoakTestKind::Volume => "a mirrored volume: real mirror and dirty bitmap; modelled disks, links and guest",
+        SoakTestKind::Cluster => {
             "whole nodes: real consensus, QUIC and VM actors; modelled network, disks, replicas and machines"
         }
-        ProofWorkKind::Chaos => {
-            "permissions for fault injection: real state machine; nodes whose clocks differ; no VMs"
-        }
-        ProofWorkKind::Lab(_) => "real daemons, QEMU and guests on one machine, while an operator works",
+        SoakTestKind::Chaos => "permissions for fault injection: real state machine; nodes whose clocks differ; no VMs",
+        SoakTestKind::Lab(_) => "real daemons, QEMU and guests on one machine, while an operator works",
     };
     format!("**{work}**: {what}")
 }
 
-fn machine(machine: &ProofHostInfo) -> String {
-    let ProofHostInfo { cores, memory_gib, kvm } = machine;
+fn machine(machine: &SoakTestHostInfo) -> String {
+    let SoakTestHostInfo { cores, memory_gib, kvm } = machine;
     let (what, guests) = match kvm {
         None => ("simulations", ""),
         Some(true) => ("labs", ", with KVM"),
@@ -214,7 +212,7 @@ fn duration(seconds: u64) -> String {
     if minutes < 120 { format!("{minutes} min") } else { format!("{} h", format_count(minutes / 60)) }
 }
 
-fn day(slice: &FinishedProofSlice) -> &str {
+fn day(slice: &FinishedSoakSlice) -> &str {
     slice.date.get(..10).unwrap_or(&slice.date)
 }
 
@@ -240,9 +238,9 @@ fn cell(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{ProofWorkKind::*, *};
+    use super::{SoakTestKind::*, *};
     use crate::{
-        evidence::FixedViolation,
+        evidence::FixedSafetyViolation,
         evidence_totals::tests::{broken, slice},
     };
 
@@ -260,7 +258,7 @@ mod tests {
 
     #[test]
     fn page_lists_runs_and_replay_commands() {
-        let old = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
+        let old = FinishedSoakSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
         let evidence = [slice(Protocol, 0), old, slice(Lab(30), 3)].map(EvidenceEntry::Slice);
         assert_contains(
             &page(&evidence, 5),
@@ -292,7 +290,7 @@ mod tests {
         let mut evidence = vec![EvidenceEntry::Slice(broken(Protocol, 7))];
         let row = "| protocol-7 | 2026-12-24 | the guest \\| ran twice at once | `deploy/sim protocol` (c0ffee000) |";
         assert_contains(&page(&evidence, 5), &["| simulated | 40 | 40 | 1 |", row]);
-        let fixed = FixedViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
+        let fixed = FixedSafetyViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
         evidence.push(EvidenceEntry::Mended(fixed));
         let rows = ["| simulated | 40 | 40 | 0 |", "None is open.", "| protocol-7 | `a_guest_runs_once` |"];
         assert_contains(&page(&evidence, 5), &rows);
@@ -300,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_milestone_that_was_never_reached_stands_out() {
-        let slice = FinishedProofSlice { milestones: [("rare-moment".to_owned(), 0)].into(), ..slice(Volume, 0) };
+        let slice = FinishedSoakSlice { milestones: [("rare-moment".to_owned(), 0)].into(), ..slice(Volume, 0) };
         assert_contains(&page(&[EvidenceEntry::Slice(slice)], 5), &["| volume | rare-moment | **never** |"]);
     }
 }

@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command, thread};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::evidence::ProofHostInfo;
+use crate::evidence::SoakTestHostInfo;
 
 /// Files that change while evidence is added.
 const GENERATED_FILES: [&str; 2] = [":!tests/proof/evidence.jsonl", ":!docs/proof.md"];
@@ -31,9 +31,9 @@ fn git(root: &Path, args: &[&str]) -> Result<String> {
 ///
 /// # Errors
 /// Its memory size cannot be read.
-pub fn machine() -> Result<ProofHostInfo> {
+pub fn machine() -> Result<SoakTestHostInfo> {
     let text = fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    Ok(ProofHostInfo {
+    Ok(SoakTestHostInfo {
         cores: thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
         memory_gib: memory_gib(&text).context("/proc/meminfo has no MemTotal")?,
         kvm: None,

@@ -14,7 +14,7 @@ use pollux_chaos::{
         record::ChaosRunRecord,
         verdict::{ChaosRuleViolation, ChaosVerdict, judge},
     },
-    lab::guests,
+    lab::guest_definitions,
 };
 use pollux_qemu::kvm_usable;
 use pollux_sim::{FailedSeed, FaultHits, SeedSweepReport};
@@ -22,13 +22,13 @@ use pollux_state::{feature_level::LEVEL, vm::Protection};
 use tokio::{io::AsyncReadExt as _, process::Command};
 
 use crate::{
-    evidence::{FinishedProofSlice, ProofHostInfo, ProofWorkKind},
+    evidence::{FinishedSoakSlice, SoakTestHostInfo, SoakTestKind},
     signals::SignalForwarder,
 };
 
 /// The environment in which slices run.
 #[derive(Clone, Debug)]
-pub struct ProofSliceRunner {
+pub struct SoakSliceRunner {
     /// The source.
     pub root: PathBuf,
     /// Directory with the programs.
@@ -38,52 +38,52 @@ pub struct ProofSliceRunner {
     /// Commit of the source.
     pub commit: String,
     /// This machine.
-    pub machine: ProofHostInfo,
+    pub machine: SoakTestHostInfo,
     /// VMs of each lab, if not all.
     pub vms: Option<usize>,
 }
 
 /// The outcome of a slice.
 #[derive(Debug)]
-pub enum ProofSliceOutcome {
+pub enum SoakSliceOutcome {
     /// It is evidence.
-    Evidence(FinishedProofSlice),
+    Evidence(FinishedSoakSlice),
     /// The program ended without a result, which breaks a rule. More of this work would end likewise.
-    Crashed(FinishedProofSlice),
+    Crashed(FinishedSoakSlice),
     /// Nothing could be tried, for this reason.
     NotRun(String),
     /// It was interrupted before it had results.
     Interrupted,
 }
 
-impl ProofSliceRunner {
+impl SoakSliceRunner {
     /// Runs a slice from this seed on, for so long.
     ///
     /// # Errors
     /// Its program cannot be run.
     pub async fn run(
         &self,
-        work: ProofWorkKind,
+        work: SoakTestKind,
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<ProofSliceOutcome> {
+    ) -> Result<SoakSliceOutcome> {
         let started = Instant::now();
         let mut end = match work {
-            ProofWorkKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
-            ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster | ProofWorkKind::Chaos => {
+            SoakTestKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
+            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster | SoakTestKind::Chaos => {
                 self.run_simulation(work, seed, time, signals).await?
             }
         };
-        if let ProofSliceOutcome::Evidence(slice) = &mut end {
+        if let SoakSliceOutcome::Evidence(slice) = &mut end {
             slice.seconds = started.elapsed().as_secs();
         }
         Ok(end)
     }
 
     /// A slice that has found nothing yet.
-    fn blank(&self, work: ProofWorkKind, seed: u64) -> FinishedProofSlice {
-        FinishedProofSlice {
+    fn blank(&self, work: SoakTestKind, seed: u64) -> FinishedSoakSlice {
+        FinishedSoakSlice {
             commit: self.commit.clone(),
             level: LEVEL,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -92,7 +92,7 @@ impl ProofSliceRunner {
             seeds: 1,
             vms: self.vms.filter(|_| work.is_lab()),
             seconds: 0,
-            machine: ProofHostInfo { kvm: work.is_lab().then(kvm_usable), ..self.machine },
+            machine: SoakTestHostInfo { kvm: work.is_lab().then(kvm_usable), ..self.machine },
             faults: BTreeMap::new(),
             milestones: BTreeMap::new(),
             verdict: ChaosVerdict::Pass,
@@ -103,11 +103,11 @@ impl ProofSliceRunner {
 
     async fn run_simulation(
         &self,
-        work: ProofWorkKind,
+        work: SoakTestKind,
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<ProofSliceOutcome> {
+    ) -> Result<SoakSliceOutcome> {
         let (from, time) = (seed.to_string(), format!("{}s", time.as_secs()));
         let mut command = Command::new(self.programs.join("pollux-sim"));
         command.args([work.name(), "--from", &from, "--for", &time, "--json"]).current_dir(&self.root);
@@ -120,12 +120,12 @@ impl ProofSliceRunner {
         read.context("cannot read the output of pollux-sim")?;
         let status = status.context("cannot wait for pollux-sim")?;
         if signals.received {
-            return Ok(ProofSliceOutcome::Interrupted);
+            return Ok(SoakSliceOutcome::Interrupted);
         }
         let blank = self.blank(work, seed);
         Ok(match serde_json::from_str::<SeedSweepReport>(&text) {
-            Ok(report) => ProofSliceOutcome::Evidence(simulation_slice(blank, report)),
-            Err(_) => ProofSliceOutcome::Crashed(crash_slice(blank, status, &time)),
+            Ok(report) => SoakSliceOutcome::Evidence(simulation_slice(blank, report)),
+            Err(_) => SoakSliceOutcome::Crashed(crash_slice(blank, status, &time)),
         })
     }
 
@@ -135,7 +135,7 @@ impl ProofSliceRunner {
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<ProofSliceOutcome> {
+    ) -> Result<SoakSliceOutcome> {
         // Use a new directory, to preserve the output of earlier runs.
         let out = pollux_chaos::output::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
         let (seed_arg, nodes_arg, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
@@ -152,20 +152,20 @@ impl ProofSliceRunner {
                 if out.exists() {
                     remove_reports(&out)?;
                 }
-                return Ok(ProofSliceOutcome::Interrupted);
+                return Ok(SoakSliceOutcome::Interrupted);
             }
             Ok(record) => {
-                return Ok(ProofSliceOutcome::NotRun(format!("no fault could be tried: {}", record.open.join("; "))));
+                return Ok(SoakSliceOutcome::NotRun(format!("no fault could be tried: {}", record.open.join("; "))));
             }
             Err(error) => {
-                return Ok(ProofSliceOutcome::NotRun(format!("pollux-chaos-run left no record ({status}): {error:#}")));
+                return Ok(SoakSliceOutcome::NotRun(format!("pollux-chaos-run left no record ({status}): {error:#}")));
             }
         };
-        let slice = lab_slice(self.blank(ProofWorkKind::Lab(nodes), seed), &record);
+        let slice = lab_slice(self.blank(SoakTestKind::Lab(nodes), seed), &record);
         if slice.verdict != ChaosVerdict::Fail {
             remove_reports(&out)?;
         }
-        Ok(ProofSliceOutcome::Evidence(slice))
+        Ok(SoakSliceOutcome::Evidence(slice))
     }
 }
 
@@ -181,22 +181,22 @@ fn remove_reports(out: &Path) -> Result<()> {
 }
 
 /// The slice for a simulation's report.
-fn simulation_slice(blank: FinishedProofSlice, report: SeedSweepReport) -> FinishedProofSlice {
+fn simulation_slice(blank: FinishedSoakSlice, report: SeedSweepReport) -> FinishedSoakSlice {
     let SeedSweepReport { from, seeds, faults, milestones, broken, .. } = report;
     let verdict = if broken.is_empty() { ChaosVerdict::Pass } else { ChaosVerdict::Fail };
-    FinishedProofSlice { from, seeds, faults, milestones, verdict, broken, ..blank }
+    FinishedSoakSlice { from, seeds, faults, milestones, verdict, broken, ..blank }
 }
 
 /// The slice for a simulation without a report. No seed may crash the program.
-fn crash_slice(blank: FinishedProofSlice, status: ExitStatus, time: &str) -> FinishedProofSlice {
+fn crash_slice(blank: FinishedSoakSlice, status: ExitStatus, time: &str) -> FinishedSoakSlice {
     let (seed, work) = (blank.from, blank.work.name());
     let replay = format!("deploy/sim {work} --from {seed} --for {time}");
     let broken = FailedSeed { seed, what: format!("the simulation ended without a result ({status})"), replay };
-    FinishedProofSlice { verdict: ChaosVerdict::Fail, broken: vec![broken], ..blank }
+    FinishedSoakSlice { verdict: ChaosVerdict::Fail, broken: vec![broken], ..blank }
 }
 
 /// The slice for a lab's record.
-fn lab_slice(blank: FinishedProofSlice, record: &ChaosRunRecord) -> FinishedProofSlice {
+fn lab_slice(blank: FinishedSoakSlice, record: &ChaosRunRecord) -> FinishedSoakSlice {
     let judgement = judge(record);
     let mut faults = BTreeMap::<String, FaultHits>::new();
     // A violation found at the end, without a fault, has no kind.
@@ -205,13 +205,13 @@ fn lab_slice(blank: FinishedProofSlice, record: &ChaosRunRecord) -> FinishedProo
         hits.faults += 1;
         for effect in round.effects.iter().filter(|effect| effect.hit) {
             hits.hit(match effect.protection {
-                guests::LabGuestProtection::Lockstep => Protection::Lockstep,
-                guests::LabGuestProtection::Restart => Protection::Restart,
-                guests::LabGuestProtection::None => Protection::None,
+                guest_definitions::LabGuestProtection::Lockstep => Protection::Lockstep,
+                guest_definitions::LabGuestProtection::Restart => Protection::Restart,
+                guest_definitions::LabGuestProtection::None => Protection::None,
             });
         }
     }
-    let command = FinishedProofSlice { seconds: record.took_ms / 1_000, ..blank.clone() }.replay_command();
+    let command = FinishedSoakSlice { seconds: record.took_ms / 1_000, ..blank.clone() }.replay_command();
     let broken = |finding: &ChaosRuleViolation| FailedSeed {
         seed: blank.from,
         what: finding.what.clone(),
@@ -222,7 +222,7 @@ fn lab_slice(blank: FinishedProofSlice, record: &ChaosRunRecord) -> FinishedProo
     let open =
         run.first().filter(|_| judgement.verdict == ChaosVerdict::Inconclusive).map(|finding| finding.what.clone());
     let broken = cluster.into_iter().map(broken).collect();
-    FinishedProofSlice { faults, verdict: judgement.verdict, open, broken, ..blank }
+    FinishedSoakSlice { faults, verdict: judgement.verdict, open, broken, ..blank }
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn lab_slice_lists_faults_and_violations() {
         let record = include_str!("../../../node/chaos/runner/examples/fail.json");
-        let slice = lab_slice(slice(ProofWorkKind::Lab(3), 7), &serde_json::from_str(record).unwrap());
+        let slice = lab_slice(slice(SoakTestKind::Lab(3), 7), &serde_json::from_str(record).unwrap());
         assert_eq!(slice.verdict, ChaosVerdict::Fail);
         let total = |count: fn(&FaultHits) -> u64| slice.faults.values().map(count).sum::<u64>();
         // The last of four faults did not take effect.
@@ -249,14 +249,14 @@ mod tests {
     #[test]
     fn inconclusive_lab_has_a_reason() {
         let record = ChaosRunRecord { stopped: Some("Ctrl-C".into()), ..ChaosRunRecord::default() };
-        let slice = lab_slice(slice(ProofWorkKind::Lab(3), 7), &record);
+        let slice = lab_slice(slice(SoakTestKind::Lab(3), 7), &record);
         assert_eq!((slice.verdict, slice.broken.len()), (ChaosVerdict::Inconclusive, 0));
         assert!(slice.open.is_some());
     }
 
     #[test]
     fn a_simulation_that_crashes_has_broken_a_rule() {
-        let slice = crash_slice(slice(ProofWorkKind::Volume, 10_000), ExitStatus::from_raw(6), "60s");
+        let slice = crash_slice(slice(SoakTestKind::Volume, 10_000), ExitStatus::from_raw(6), "60s");
         assert_eq!((slice.verdict, slice.broken.len()), (ChaosVerdict::Fail, 1));
         assert_eq!(slice.broken[0].replay, "deploy/sim volume --from 10000 --for 60s");
     }

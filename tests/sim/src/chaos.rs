@@ -125,7 +125,7 @@ enum ChaosSimEvent {
 
 /// A fault that a node has asked for.
 #[derive(Clone, Copy)]
-struct RequestedFault {
+struct ChaosSimFaultRequest {
     fault: OpId,
     at: u64,
     ms: u64,
@@ -135,7 +135,7 @@ struct RequestedFault {
 struct ChaosSimNode {
     /// Lead of its clock over the true time, in milliseconds.
     skew_ms: u64,
-    requested: Option<RequestedFault>,
+    requested: Option<ChaosSimFaultRequest>,
     active_fault: Option<OpId>,
 }
 
@@ -277,7 +277,7 @@ impl ChaosSimWorld {
                 let ms = self.rng.between(FAULT_MS.0, FAULT_MS.1);
                 let fault =
                     self.propose(node, ChaosCommand::BeginFault { permission, kind: FaultKind::Cut, ms, vm: None });
-                self.nodes[node].requested = Some(RequestedFault { fault, at: self.now, ms });
+                self.nodes[node].requested = Some(ChaosSimFaultRequest { fault, at: self.now, ms });
             }
         }
         let pause = self.rng.between(10, 10_000);

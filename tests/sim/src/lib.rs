@@ -32,7 +32,7 @@ pub use failure_report::SimFailure;
 pub use fault_counts::{FaultCounts, FaultHits};
 use pollux_state::vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec};
 pub use rng::SeededSimRng;
-pub use seed_sweep_report::{FailedSeed, SeedSweepReport, SimCounts};
+pub use seed_sweep_report::{FailedSeed, SeedSweepReport, SimCoverageCounts};
 
 /// A small VM without disks.
 fn small_vm(name: impl Into<String>) -> VmSpec {

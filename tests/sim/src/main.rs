@@ -10,7 +10,7 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    FailedSeed, SeedSweepReport, SimCounts, SimFailure, chaos, cluster, placement_bench,
+    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, placement_bench,
     protocol::{self, ProtocolNegativeControl, ProtocolSimSettings},
     volume,
 };
@@ -207,7 +207,7 @@ fn simulate_cluster(args: &ClusterSimArgs) -> bool {
 
 /// Runs the seeds, printing the first failure in full and the others as one line each. With `enough` seeds it also
 /// reports unreached milestones; a defect or scenario may prevent some. Returns true if there was neither.
-fn simulate<T: SimCounts>(
+fn simulate<T: SimCoverageCounts>(
     name: &str,
     seeds: SeedSweepArgs,
     enough: Option<u64>,
@@ -273,7 +273,7 @@ struct SeedSweepResult<T> {
 }
 
 /// Runs seeds on all CPUs.
-fn sweep<T: SimCounts>(
+fn sweep<T: SimCoverageCounts>(
     seeds: SeedSweepArgs,
     run: &(impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync),
 ) -> SeedSweepResult<T> {

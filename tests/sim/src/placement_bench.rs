@@ -9,8 +9,8 @@ use pollux_state::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     node::{HostInfo, Node},
-    placement::Scheduler,
-    vm::{DesiredState, Disk, DiskRole, Protection, Vm, VmOwnershipPhase, VmSpec},
+    placement::VmScheduler,
+    vm::{AttachedDisk, DesiredVmState, DiskRole, Protection, Vm, VmOwnershipPhase, VmSpec},
     volume::{Pool, Replica, Volume},
 };
 
@@ -49,7 +49,7 @@ pub fn measure(nodes: u64, vms: u64) -> FailoverPlanningTimes {
     for node in state.nodes.keys() {
         let began = Instant::now();
         // Like the leader, start from the current cluster state each time.
-        let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(*node);
+        let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(*node);
         took.push(began.elapsed());
         times.placed += loss.moved.len();
         times.down += loss.down.len();
@@ -101,12 +101,12 @@ fn host(id: NodeId) -> Node {
 }
 
 fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
-    let disks = vec![Disk { volume: VolumeId(number), role: DiskRole::Data }];
+    let disks = vec![AttachedDisk { volume: VolumeId(number), role: DiskRole::Data }];
     let spec = VmSpec { memory_mib, disks, ..small_vm(format!("vm-{number}")) };
     Vm {
         id: VmId(number),
         spec,
-        desired: DesiredState::Running,
+        desired: DesiredVmState::Running,
         home,
         generation: Generation(1),
         phase: VmOwnershipPhase::Running { owner: Owner { node: home, incarnation: Incarnation(1) } },

@@ -26,6 +26,7 @@
 //! [`world::ProtocolSimWorld`] owns all state; each sibling module adds the behaviour of one part.
 
 mod daemon;
+mod daemon_exit;
 mod events;
 mod fault_injection;
 mod fault_stats;
@@ -33,17 +34,16 @@ mod guest;
 mod kept_guests;
 mod last_guest_copy_check;
 mod lease;
-mod link;
 mod lockstep;
-mod lockstep_succession;
+mod lockstep_pair_move;
 mod memory_transfer;
 mod milestone;
 pub mod negative_control;
 mod nic_fence_model;
 mod oracle;
 mod raft_log_model;
+mod replication_link_model;
 mod run;
-mod shutdown;
 mod user;
 mod vm_effect_executor;
 mod world;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{FaultHits, SimFailure, chaos, cluster, protocol, volume};
 
 /// Counts of a simulation, of one run or of many.
-pub trait SimCounts: Default + Debug + Send {
+pub trait SimCoverageCounts: Default + Debug + Send {
     /// Adds those of another run.
     fn add(&mut self, other: &Self);
 
@@ -58,7 +58,7 @@ impl From<&SimFailure> for FailedSeed {
 /// The outcomes of all simulations have the same parts.
 macro_rules! counts {
     ($($outcome:ty),*) => {$(
-        impl SimCounts for $outcome {
+        impl SimCoverageCounts for $outcome {
             fn add(&mut self, other: &Self) {
                 self.add(other);
             }

@@ -6,10 +6,10 @@ mod logging;
 mod protocol;
 mod volume;
 
-use pollux_sim::{SimCounts, SimFailure};
+use pollux_sim::{SimCoverageCounts, SimFailure};
 
 /// Runs the first `seeds` seeds, none of which may fail, and adds up their outcomes.
-fn sum_seeds<T: SimCounts>(seeds: u64, run: impl Fn(u64) -> Result<T, Box<SimFailure>>) -> T {
+fn sum_seeds<T: SimCoverageCounts>(seeds: u64, run: impl Fn(u64) -> Result<T, Box<SimFailure>>) -> T {
     let mut total = T::default();
     (0..seeds).for_each(|seed| total.add(&run(seed).unwrap_or_else(|failure| panic!("{failure}"))));
     total

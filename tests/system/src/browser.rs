@@ -6,7 +6,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use serde_json::{Value, json};
 
 use crate::{SETTLE, TestCluster, wait_for};
@@ -25,7 +25,7 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 /// A browser session. Methods panic if the page never reaches the expected state. Chromium exits with the lab.
 #[derive(Debug)]
 pub struct WebDriverBrowser {
-    lan: LabHost,
+    lan: LabNamespaceHost,
     session: String,
     url: String,
     /// The key that `pollux lab web` has printed.

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use pollux_chaos::lab::{guests::MEMORY, temp_lab::TempLab};
-use pollux_lab::{Lab, LabConfig, LabDaemonState, LabError, LabHost, LabLinkSelector};
+use pollux_chaos::lab::{guest_definitions::MEMORY, temp_lab::TempLab};
+use pollux_lab::{Lab, LabConfig, LabDaemonState, LabError, LabLinkSelector, LabNamespaceHost};
 use pollux_probe::split_brain::SplitBrainWatchedNode;
 
 use crate::{
@@ -20,9 +20,8 @@ use crate::{
     daemon_stack_dumps, exit,
     guest_image::{KERNEL_OPTIONS, TestGuestBootFiles},
     guest_safety_monitor::{CLIENT_TIMEOUT, GuestSafetyMonitor},
-    host_resources,
     migration_progress::RunningMigrateCommand,
-    wait_for, wait_until,
+    node_resource_counts, wait_for, wait_until,
 };
 
 /// The address of VM `web`.
@@ -100,7 +99,7 @@ impl TestCluster {
     /// If there is none of that name.
     #[track_caller]
     #[must_use]
-    pub fn host(&self, name: &str) -> LabHost {
+    pub fn host(&self, name: &str) -> LabNamespaceHost {
         self.lab.host(name).unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -287,7 +286,7 @@ impl TestCluster {
     pub fn monitor_with(&self, client: &TestGuestClient, timeout: Duration) -> GuestSafetyMonitor {
         let watch = |node: &String| SplitBrainWatchedNode {
             node: node.clone(),
-            netns: host_resources::netns(&self.host(node)),
+            netns: node_resource_counts::netns(&self.host(node)),
         };
         GuestSafetyMonitor::start(client, &self.nodes.iter().map(watch).collect::<Vec<_>>(), timeout)
     }
@@ -297,9 +296,9 @@ impl TestCluster {
     /// # Panics
     /// If `via` is not a node.
     #[track_caller]
-    pub fn api(&self, via: &str) -> (pollux_http::client::Client, tokio::runtime::Runtime) {
+    pub fn api(&self, via: &str) -> (pollux_http::client::ApiClient, tokio::runtime::Runtime) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
-        (pollux_http::client::Client::new(self.host(via).socket().expect("a node has a socket")), runtime)
+        (pollux_http::client::ApiClient::new(self.host(via).socket().expect("a node has a socket")), runtime)
     }
 
     /// A node's view of a VM.
@@ -466,8 +465,8 @@ impl TestCluster {
     /// The error lists what it has instead.
     pub fn check_vm_count(&self, node: &str, vms: usize) -> Result<(), String> {
         let host = self.lab.host(node).map_err(|error| error.to_string())?;
-        let qemus = host_resources::qemu_pids(&host).map_err(|error| error.to_string())?;
-        let taps = host_resources::taps(&host).map_err(|error| error.to_string())?;
+        let qemus = node_resource_counts::qemu_pids(&host).map_err(|error| error.to_string())?;
+        let taps = node_resource_counts::taps(&host).map_err(|error| error.to_string())?;
         if (qemus.len(), taps.len()) == (vms, vms) {
             Ok(())
         } else {
@@ -512,7 +511,7 @@ impl TestCluster {
     /// Sends SIGKILL to the one QEMU of a node, and returns its process id.
     #[track_caller]
     pub(crate) fn kill_qemu_without_waiting(&self, node: &str) -> i32 {
-        let qemus = host_resources::qemu_pids(&self.host(node)).expect("its processes can be listed");
+        let qemus = node_resource_counts::qemu_pids(&self.host(node)).expect("its processes can be listed");
         let [qemu] = qemus[..] else { panic!("one QEMU on {node}, and not {qemus:?}") };
         let process = nix::unistd::Pid::from_raw(qemu);
         nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).expect("it can be killed");
@@ -684,7 +683,7 @@ impl Drop for TestCluster {
 #[track_caller]
 fn wait_for_exit(pid: i32) {
     wait_for("the last thread of a process to exit", SETTLE, || {
-        match (host_resources::threads(pid), host_resources::files(pid)) {
+        match (node_resource_counts::threads(pid), node_resource_counts::files(pid)) {
             (0 | 1, 0) => Ok(()),
             (threads, files) => Err(format!("{threads} threads and {files} files of {pid}")),
         }

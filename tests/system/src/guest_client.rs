@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use pollux_probe::guest_connection::{GuestHelloReply, GuestProbeConnection, GuestShellOutput, TCP_PORT};
 
 use crate::{TestCluster, wait_for};
@@ -25,7 +25,7 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The guest of one VM, as clients see it.
 #[derive(Clone, Debug)]
 pub struct TestGuestClient {
-    lan: LabHost,
+    lan: LabNamespaceHost,
     address: SocketAddr,
 }
 

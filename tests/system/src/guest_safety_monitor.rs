@@ -10,7 +10,7 @@ use pollux_probe::{
     split_brain::{SplitBrainReport, SplitBrainSampler, SplitBrainWatchedNode},
 };
 
-use crate::{SETTLE, TestGuestClient, host_resources::TAP_PREFIX, wait_for};
+use crate::{SETTLE, TestGuestClient, node_resource_counts::TAP_PREFIX, wait_for};
 
 /// Connections at the same time.
 const CONNECTIONS: usize = 3;

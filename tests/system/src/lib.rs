@@ -13,7 +13,7 @@
 //! - [`fillable_pool`] is a pool that can be filled; [`raft_log_filesystem`] is a Raft log disk that can be filled or made to hang.
 //! - [`migration_faults`] injects every fault at every failpoint of a migration, and [`volume_migration_faults`] of a storage
 //!   migration. [`storage`] has the other pool and volume helpers.
-//! - [`host_resources`] counts processes and interfaces without asking the daemons.
+//! - [`node_resource_counts`] counts processes and interfaces without asking the daemons.
 //! - [`wait`] is the only way to wait: for a condition, with a deadline.
 //!
 //! The tests need root, QEMU and a prior `cargo build -p pollux`.
@@ -29,11 +29,11 @@ pub mod fillable_pool;
 pub mod guest_client;
 pub mod guest_image;
 pub mod guest_safety_monitor;
-pub mod host_resources;
 mod lockstep;
 pub mod lockstep_faults;
 pub mod migration_faults;
 pub mod migration_progress;
+pub mod node_resource_counts;
 pub mod postgres_ledger;
 pub mod raft_log_filesystem;
 pub mod storage;

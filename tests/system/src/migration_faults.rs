@@ -144,7 +144,7 @@ pub enum MigrationRaftLeaderRole {
 
 /// The nodes' roles in a case.
 #[derive(Debug)]
-struct NodeRoles {
+struct MigrationNodeRoles {
     source: String,
     target: String,
     third: String,
@@ -209,7 +209,7 @@ impl MigrationFaultTable {
     }
 
     /// Assigns the roles, first migrating the VM if necessary.
-    fn assign_roles(&self, leads: MigrationRaftLeaderRole) -> NodeRoles {
+    fn assign_roles(&self, leads: MigrationRaftLeaderRole) -> MigrationNodeRoles {
         let leader = self.cluster.leader("n1");
         let at = self.cluster.wait_settled(&leader).owner().to_owned();
         let other_than = |taken: &[&str]| {
@@ -226,12 +226,19 @@ impl MigrationFaultTable {
         }
         let target = if leads == MigrationRaftLeaderRole::Target { leader } else { other_than(&[&leader, &source]) };
         let third = other_than(&[&source, &target]);
-        NodeRoles { source, target, third }
+        MigrationNodeRoles { source, target, third }
     }
 
-    fn inject(&self, fault: MigrationFault, point: Failpoint, roles: &NodeRoles, op_id: &str, hold: FailpointGuard) {
+    fn inject(
+        &self,
+        fault: MigrationFault,
+        point: Failpoint,
+        roles: &MigrationNodeRoles,
+        op_id: &str,
+        hold: FailpointGuard,
+    ) {
         let cluster = &self.cluster;
-        let NodeRoles { source, target, third } = roles;
+        let MigrationNodeRoles { source, target, third } = roles;
         match fault {
             MigrationFault::SourceDaemon => self.crash_and_restart(source, hold, !at_source(point)),
             MigrationFault::TargetDaemon => self.crash_and_restart(target, hold, at_source(point)),

@@ -1,7 +1,7 @@
 //! Migration controls: dry run, cancellation, downtime limit and throttling.
 
 use pollux_system_tests::{
-    OperationResultJson, SETTLE, TestCluster, TestGuestClient, cli_json::Preflight, exit, host_resources,
+    OperationResultJson, SETTLE, TestCluster, TestGuestClient, cli_json::Preflight, exit, node_resource_counts,
 };
 
 /// Keeps the vCPU busy and dirties memory faster than the link can copy it.
@@ -99,7 +99,7 @@ fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &Tes
 
 fn throttled_migration_converges_and_lifts_throttle(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     let monitor = cluster.monitor(guest);
-    let qemus = |node: &str| host_resources::qemu_pids(&cluster.host(node)).expect("its processes can be listed");
+    let qemus = |node: &str| node_resource_counts::qemu_pids(&cluster.host(node)).expect("its processes can be listed");
     let source = qemus("n1");
     let args = ["--bandwidth", "60MB", "--allow-throttle", "--max-blackout", "300ms"];
     let output = cluster.start_migration("n1", "n2", &args).wait(SETTLE * 2).code(exit::OK);
@@ -112,6 +112,6 @@ fn throttled_migration_converges_and_lifts_throttle(cluster: &TestCluster, guest
     monitor.finish().assert_nothing_lost(boot);
     // Nothing of the throttle is left, on either node.
     for qemu in [source, qemus("n2")].concat() {
-        assert_eq!(host_resources::throttle_cgroups(qemu), Vec::<String>::new());
+        assert_eq!(node_resource_counts::throttle_cgroups(qemu), Vec::<String>::new());
     }
 }

@@ -1,13 +1,14 @@
 //! When a host's network is reconfigured, NICs reconnect automatically. The problem is reported until they do.
 
-use pollux_system_tests::{Problem, SETTLE, TestCluster, Vm, assert_succeeds, host_resources, wait_for};
+use pollux_system_tests::{Problem, SETTLE, TestCluster, Vm, assert_succeeds, node_resource_counts, wait_for};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn nic_reconnects_after_losing_tap_or_bridge() {
     let cluster = TestCluster::start(1);
     let (guest, boot) = cluster.boot_vm("n1");
-    let tap = host_resources::taps(&cluster.host("n1")).expect("they can be seen").pop().expect("the guest has one");
+    let tap =
+        node_resource_counts::taps(&cluster.host("n1")).expect("they can be seen").pop().expect("the guest has one");
 
     ip(&cluster, &["link", "delete", &tap]);
     assert_eq!(guest.boot_id(), boot, "the same guest is reachable again");

@@ -1,6 +1,6 @@
 //! A target runs out of memory. If preflight cannot predict that, the migration fails without affecting the guest.
 
-use pollux_system_tests::{SETTLE, TestCluster, exit, host_resources::ProcessMemoryLimit};
+use pollux_system_tests::{SETTLE, TestCluster, exit, node_resource_counts::ProcessMemoryLimit};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]

@@ -1,6 +1,6 @@
 //! A migrated guest can reboot, reset and power off in the target's QEMU.
 
-use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, Vm, exit, host_resources};
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, Vm, exit, node_resource_counts};
 
 /// Resets the machine without a kernel shutdown.
 const RESET: &str = "RUN echo b > /proc/sysrq-trigger";
@@ -34,7 +34,10 @@ fn guest_reboots_and_powers_off_after_any_migration() {
 /// Reboots the guest and checks that it keeps its QEMU and generation.
 fn check_reboot(cluster: &TestCluster, guest: &TestGuestClient, node: &str, how: &str) {
     let machine = || {
-        (host_resources::qemu_pids(&cluster.host(node)).expect("it can be seen"), cluster.vm(node, "web").generation)
+        (
+            node_resource_counts::qemu_pids(&cluster.host(node)).expect("it can be seen"),
+            cluster.vm(node, "web").generation,
+        )
     };
     let (before, boot) = (machine(), guest.boot_id());
     guest.send(how);

@@ -6,11 +6,11 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_system_tests::{ADDRESS, TestCluster, exit, host_resources, tpm, wait_until};
+use pollux_system_tests::{ADDRESS, TestCluster, exit, node_resource_counts, tpm, wait_until};
 use serde_json::Value;
 
 fn swtpms(cluster: &TestCluster, node: &str) -> Vec<i32> {
-    host_resources::find_pids(&cluster.host(node), "swtpm").unwrap()
+    node_resource_counts::find_pids(&cluster.host(node), "swtpm").unwrap()
 }
 
 fn wait_no_swtpm(cluster: &TestCluster, node: &str) {
@@ -42,7 +42,7 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
         let user = status.lines().find(|line| line.starts_with("Uid:")).map(str::to_owned);
         (user, fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap())
     };
-    let qemu = host_resources::qemu_pids(&cluster.host("n1")).unwrap()[0];
+    let qemu = node_resource_counts::qemu_pids(&cluster.host("n1")).unwrap()[0];
     assert_eq!(confinement(swtpms(&cluster, "n1")[0]), confinement(qemu));
 
     // All state survives a daemon restart and a migration.

@@ -2,13 +2,13 @@
 
 use std::{fs, path::PathBuf, process::Command, process::Stdio};
 
-use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, host_resources, wait_for, wait_true};
+use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, node_resource_counts, wait_for, wait_true};
 
 /// The first of the users that VMs run as.
 const FIRST_UID: u64 = 1_879_048_192;
 
 fn qemu(cluster: &TestCluster) -> i32 {
-    let qemus = host_resources::qemu_pids(&cluster.host("n1")).expect("the node's processes can be seen");
+    let qemus = node_resource_counts::qemu_pids(&cluster.host("n1")).expect("the node's processes can be seen");
     assert_eq!(qemus.len(), 1, "{qemus:?}");
     qemus[0]
 }

@@ -3,7 +3,7 @@
 //!
 //! Certificates do not expire: a cluster must not stop because a date has passed, or because a host booted with a wrong
 //! clock. Nodes are removed through the cluster state, which every node checks on every call
-//! ([`crate::LinkService::admits`]).
+//! ([`crate::PeerRequestHandler::admits`]).
 
 use std::{
     io,

@@ -78,7 +78,7 @@ pub(crate) enum DialState {
     Backoff { failures: u32, until: Instant, address: SocketAddr, last: DialError },
 }
 
-enum DialStep {
+enum NextDialAction {
     Use(quinn::Connection),
     Join(watch::Receiver<DialOutcome>),
     Wait(Instant, DialError),
@@ -95,16 +95,18 @@ pub(crate) async fn connection(
     let to = &PeerAddress { address: now.unwrap_or(to.address), ..*to };
     loop {
         match step(shared, to, class)? {
-            DialStep::Use(connection) => return Ok(connection),
-            DialStep::Join(mut outcome) => {
+            NextDialAction::Use(connection) => return Ok(connection),
+            NextDialAction::Join(mut outcome) => {
                 let finished = timeout_at(until, outcome.wait_for(Option::is_some)).await;
                 let late = || DialError::Deadline { address: to.address };
                 // The sender is dropped without a result only when the endpoint closes.
                 let outcome = finished.map_err(|_| late())?.map_err(|_| DialError::Closing)?.clone();
                 return outcome.unwrap_or(Err(DialError::Closing));
             }
-            DialStep::Wait(due, last) if due >= until => return Err(DialError::BackingOff { last: Box::new(last) }),
-            DialStep::Wait(due, _) => tokio::select! {
+            NextDialAction::Wait(due, last) if due >= until => {
+                return Err(DialError::BackingOff { last: Box::new(last) });
+            }
+            NextDialAction::Wait(due, _) => tokio::select! {
                 () = sleep_until(due) => {}
                 () = shared.stop.cancelled() => return Err(DialError::Closing),
             },
@@ -112,18 +114,18 @@ pub(crate) async fn connection(
     }
 }
 
-fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<DialStep, DialError> {
+fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<NextDialAction, DialError> {
     if shared.stop.is_cancelled() {
         return Err(DialError::Closing);
     }
     let mut peers = shared.peers.lock();
     let failures = match peers.get(&(to.node, class)) {
         Some(DialState::Open(connection)) if connection.close_reason().is_none() => {
-            return Ok(DialStep::Use(connection.clone()));
+            return Ok(NextDialAction::Use(connection.clone()));
         }
-        Some(DialState::Dialling { outcome, .. }) => return Ok(DialStep::Join(outcome.clone())),
+        Some(DialState::Dialling { outcome, .. }) => return Ok(NextDialAction::Join(outcome.clone())),
         Some(DialState::Backoff { until, address, last, .. }) if *until > Instant::now() && *address == to.address => {
-            return Ok(DialStep::Wait(*until, last.clone()));
+            return Ok(NextDialAction::Wait(*until, last.clone()));
         }
         Some(DialState::Backoff { failures, address, .. }) if *address == to.address => *failures,
         Some(DialState::Open(_) | DialState::Backoff { .. }) => 0,
@@ -136,7 +138,7 @@ fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> R
     peers.insert((to.node, class), DialState::Dialling { outcome: outcome.clone(), failures });
     drop(peers);
     shared.tasks.spawn(attempt(shared.clone(), *to, class, sender));
-    Ok(DialStep::Join(outcome))
+    Ok(NextDialAction::Join(outcome))
 }
 
 async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, class: TrafficClass, sender: watch::Sender<DialOutcome>) {

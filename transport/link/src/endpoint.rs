@@ -27,7 +27,7 @@ use crate::{
     listener,
     log_limiter::PeerLogLimiter,
     quic_config,
-    service_trait::{LinkService, TrafficClass},
+    service_trait::{PeerRequestHandler, TrafficClass},
     simulated_socket,
     tls::TlsConfigs,
 };
@@ -113,7 +113,7 @@ pub(crate) struct EndpointState {
     pub(crate) version: u8,
     pub(crate) tls: TlsConfigs,
     pub(crate) counters: Arc<AtomicCounters>,
-    pub(crate) service: Arc<dyn LinkService>,
+    pub(crate) service: Arc<dyn PeerRequestHandler>,
     pub(crate) peers: Mutex<HashMap<(NodeId, TrafficClass), dial::DialState>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -137,7 +137,7 @@ impl QuicEndpoint {
     ///
     /// # Errors
     /// If the address cannot be bound or the identity cannot be used.
-    pub fn bind(options: QuicEndpointOptions, service: Arc<dyn LinkService>) -> Result<Self, EndpointBindError> {
+    pub fn bind(options: QuicEndpointOptions, service: Arc<dyn PeerRequestHandler>) -> Result<Self, EndpointBindError> {
         let QuicEndpointOptions { address, identity, limits, moved, socket, version } = options;
         let at = |source| EndpointBindError::Socket { address, source };
         let counters = Arc::new(AtomicCounters::default());

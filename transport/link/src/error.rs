@@ -7,7 +7,7 @@ use pollux_wire::{
     id::{ClusterId, NodeId},
 };
 
-use crate::{service_trait::RpcFault, stream::SessionStreamError, tls::TlsConfigBuildError};
+use crate::{service_trait::RpcErrorReply, stream::SessionStreamError, tls::TlsConfigBuildError};
 
 /// An endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -74,25 +74,25 @@ pub enum RpcCallError {
         node: NodeId,
         method: u16,
         #[source]
-        reason: NotSentReason,
+        reason: RpcNotSentReason,
     },
     /// Definitely not executed: larger than the method permits.
     #[error("call {method} has {size_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge { method: u16, size_bytes: usize, limit_bytes: usize },
     /// Definitely not executed: the receiver refused it before the service saw it.
     #[error("{node} refused call {method}: {fault}")]
-    Refused { node: NodeId, method: u16, fault: RpcFault },
+    Refused { node: NodeId, method: u16, fault: RpcErrorReply },
     /// Sent without an answer: it may have been executed, or may still be.
     #[error("the outcome of call {method} to {node} is unknown")]
     Unknown {
         node: NodeId,
         method: u16,
         #[source]
-        reason: UnknownOutcomeReason,
+        reason: RpcUnknownOutcomeReason,
     },
     /// The service reported a failure.
     #[error("call {method} failed on {node}: {fault}")]
-    Fault { node: NodeId, method: u16, fault: RpcFault },
+    Fault { node: NodeId, method: u16, fault: RpcErrorReply },
 }
 
 impl RpcCallError {
@@ -112,7 +112,7 @@ impl RpcCallError {
 
 /// The reason why a call was not sent.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum NotSentReason {
+pub enum RpcNotSentReason {
     /// There is no connection.
     #[error(transparent)]
     Dial(#[from] DialError),
@@ -126,7 +126,7 @@ pub enum NotSentReason {
 
 /// The reason why an outcome is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum UnknownOutcomeReason {
+pub enum RpcUnknownOutcomeReason {
     /// There was no answer before the deadline.
     #[error("no response within {0:?}")]
     Deadline(Duration),
@@ -158,7 +158,7 @@ pub enum PeerSessionOpenError {
     TooLarge { kind: u16, size_bytes: usize, limit_bytes: usize },
     /// The receiver refused it before the service saw it.
     #[error("{node} refused session {kind}: {fault}")]
-    Refused { node: NodeId, kind: u16, fault: RpcFault },
+    Refused { node: NodeId, kind: u16, fault: RpcErrorReply },
     /// It was not open before the deadline.
     #[error("session {kind} to {node} did not open within {deadline:?}")]
     Deadline { node: NodeId, kind: u16, deadline: Duration },

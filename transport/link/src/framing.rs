@@ -12,7 +12,7 @@ use pollux_wire::{
 use tokio::time::Instant;
 
 use crate::{
-    service_trait::RpcFault,
+    service_trait::RpcErrorReply,
     stream::{RecvStream, SendStream, SessionStreamError},
 };
 
@@ -34,8 +34,8 @@ impl From<SessionStreamError> for RpcResponseReadError {
 #[derive(Debug)]
 pub(crate) enum RpcResponse {
     Done(Bytes),
-    Fault(RpcFault),
-    Refused(RpcFault),
+    Fault(RpcErrorReply),
+    Refused(RpcErrorReply),
 }
 
 /// The header for a request whose sender waits until `deadline`.
@@ -101,7 +101,7 @@ pub(crate) async fn read_response(
         return Err(RpcResponseReadError::TooLarge { size_bytes });
     }
     let body = read_body(recv, size_bytes).await?;
-    let fault = |code| RpcFault::new(code, String::from_utf8_lossy(&body).into_owned());
+    let fault = |code| RpcErrorReply::new(code, String::from_utf8_lossy(&body).into_owned());
     Ok(match outcome.status {
         RpcResponseStatus::Done => RpcResponse::Done(body),
         RpcResponseStatus::Fault(code) => RpcResponse::Fault(fault(code)),

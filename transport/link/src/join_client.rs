@@ -34,7 +34,7 @@ use crate::{
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
     peer_role::PeerRole,
     quic_config,
-    service_trait::{RpcFault, TrafficClass},
+    service_trait::{RpcErrorReply, TrafficClass},
     stream,
     tls::{self, RejectionSlot},
 };
@@ -85,7 +85,7 @@ pub enum ClusterJoinError {
     TokenUsed,
     /// The cluster refused for another reason.
     #[error("the cluster refused: {0}")]
-    Refused(RpcFault),
+    Refused(RpcErrorReply),
     /// The request got no response, so the node may have been admitted. Retrying with the same token and key resolves
     /// that, and returns the lost response.
     #[error(

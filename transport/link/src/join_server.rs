@@ -17,7 +17,7 @@ use crate::{
     dial::canonical,
     endpoint::EndpointState,
     framing::{self, RpcResponse},
-    service_trait::RpcFault,
+    service_trait::RpcErrorReply,
     stream::{self, SendStream, SessionStreamError},
 };
 
@@ -59,11 +59,11 @@ async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Res
 async fn read(
     shared: &EndpointState,
     connection: &quinn::Connection,
-) -> Result<(SendStream, Result<JoinRequest, RpcFault>), SessionStreamError> {
+) -> Result<(SendStream, Result<JoinRequest, RpcErrorReply>), SessionStreamError> {
     let (send, mut recv) = stream::wrap(connection.accept_bi().await?);
     let malformed = |what: &str| {
         shared.counters.malformed.increment();
-        Err(RpcFault::malformed(what))
+        Err(RpcErrorReply::malformed(what))
     };
     let Some(opening) =
         framing::read_request_header(&mut recv).await?.filter(|opening| opening.kind == RpcStreamKind::Join)
@@ -74,7 +74,7 @@ async fn read(
     if size_bytes > JOIN_BYTES_MAX {
         shared.counters.oversize.increment();
         let text = format!("the join request has {size_bytes} bytes, the limit is {JOIN_BYTES_MAX}");
-        return Ok((send, Err(RpcFault::new(rpc_error_codes::TOO_LARGE, text))));
+        return Ok((send, Err(RpcErrorReply::new(rpc_error_codes::TOO_LARGE, text))));
     }
     let body = framing::read_body(&mut recv, size_bytes).await?;
     let request = cbor_record::decode(&body, EncodedSizeLimit::Small).or_else(|_| malformed("not a join request"));
@@ -91,7 +91,7 @@ async fn decide(shared: &EndpointState, connection: &quinn::Connection, request:
                 tracing::info!(%from, name, node = %reply.node, "admitted a node");
                 RpcResponse::Done(Bytes::from(bytes))
             }
-            Err(error) => RpcResponse::Fault(RpcFault::new(rpc_error_codes::ANSWER_TOO_LARGE, error.to_string())),
+            Err(error) => RpcResponse::Fault(RpcErrorReply::new(rpc_error_codes::ANSWER_TOO_LARGE, error.to_string())),
         },
         Err(fault) => {
             shared.counters.joins_refused.increment();

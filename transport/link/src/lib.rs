@@ -3,7 +3,7 @@
 //!
 //! An [`QuicEndpoint`] is one UDP socket with the connections that this node opened, those that its peers opened, and the
 //! tasks that serve them. The daemon binds one when it starts and closes it when it ends. Calls and sessions to peers
-//! go through it; calls, sessions and joins from peers reach the daemon through the [`LinkService`]. A verified certificate
+//! go through it; calls, sessions and joins from peers reach the daemon through the [`PeerRequestHandler`]. A verified certificate
 //! identifies each peer. Each call has a deadline and each message a size limit; each refusal is an error for the peer
 //! and is counted here.
 //!
@@ -54,7 +54,7 @@ pub use dial::{PeerAddress, QuicPathStats};
 pub use endpoint::{QuicEndpoint, QuicEndpointLimits, QuicEndpointOptions};
 pub use endpoint_counters::Counters;
 pub use error::{
-    DialError, EndpointBindError, NotSentReason, PeerSessionOpenError, RpcCallError, UnknownOutcomeReason,
+    DialError, EndpointBindError, PeerSessionOpenError, RpcCallError, RpcNotSentReason, RpcUnknownOutcomeReason,
 };
 pub use fault_injection::{LinkFault, LinkFaultDirection, LinkFaultKind};
 pub use identity::{IDENTITY_FILE, NodeIdentityError, NodeTlsIdentity};
@@ -62,7 +62,7 @@ pub use join_client::{ClusterJoinError, JoinedNode, join};
 pub use node_key_pair::{NodeKeyPair, NodeKeyPairError, csr_public_key};
 pub use peer_role::{AllowedPeerRoles, PeerRole};
 pub use pollux_wire::join::{JoinReply, JoinRequest};
-pub use service_trait::{LinkService, RpcFault, TrafficClass, VerifiedPeer};
+pub use service_trait::{PeerRequestHandler, RpcErrorReply, TrafficClass, VerifiedPeer};
 
 pub use join_token::{JoinToken, JoinTokenParseError};
 pub use quic_config::{

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     dial::{self, PeerAddress},
     endpoint::QuicEndpoint,
-    error::{NotSentReason, RpcCallError, UnknownOutcomeReason},
+    error::{RpcCallError, RpcNotSentReason, RpcUnknownOutcomeReason},
     framing::{self, RpcResponse, RpcResponseReadError},
     service_trait::TrafficClass,
     stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
@@ -63,7 +63,7 @@ impl QuicEndpoint {
         body: Bytes,
         deadline: Duration,
         until: Instant,
-    ) -> Result<(SendStream, RecvStream), NotSentReason> {
+    ) -> Result<(SendStream, RecvStream), RpcNotSentReason> {
         let mut lost = None;
         for _ in 0..2 {
             let connection = dial::connection(self.shared(), to, class, until).await?;
@@ -71,10 +71,10 @@ impl QuicEndpoint {
             match timeout_at(until, request(&connection, opening, body.clone())).await {
                 Ok(Ok(streams)) => return Ok(streams),
                 Ok(Err(error)) => lost = Some(error),
-                Err(_) => return Err(NotSentReason::Deadline(deadline)),
+                Err(_) => return Err(RpcNotSentReason::Deadline(deadline)),
             }
         }
-        Err(NotSentReason::Lost(lost.unwrap_or(SessionStreamError::Closed)))
+        Err(RpcNotSentReason::Lost(lost.unwrap_or(SessionStreamError::Closed)))
     }
 }
 
@@ -100,18 +100,18 @@ async fn await_response(
     deadline: Duration,
     until: Instant,
     limit_bytes: usize,
-) -> Result<RpcResponse, UnknownOutcomeReason> {
+) -> Result<RpcResponse, RpcUnknownOutcomeReason> {
     match timeout_at(until, framing::read_response(&mut recv, limit_bytes)).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(RpcResponseReadError::Stream(error))) => Err(UnknownOutcomeReason::Lost(error)),
-        Ok(Err(RpcResponseReadError::Malformed)) => Err(UnknownOutcomeReason::Malformed),
+        Ok(Err(RpcResponseReadError::Stream(error))) => Err(RpcUnknownOutcomeReason::Lost(error)),
+        Ok(Err(RpcResponseReadError::Malformed)) => Err(RpcUnknownOutcomeReason::Malformed),
         Ok(Err(RpcResponseReadError::TooLarge { size_bytes })) => {
-            Err(UnknownOutcomeReason::TooLarge { size_bytes, limit_bytes })
+            Err(RpcUnknownOutcomeReason::TooLarge { size_bytes, limit_bytes })
         }
         Err(_) => {
             send.reset(DEADLINE);
             recv.stop(DEADLINE);
-            Err(UnknownOutcomeReason::Deadline(deadline))
+            Err(RpcUnknownOutcomeReason::Deadline(deadline))
         }
     }
 }

@@ -40,14 +40,14 @@ pub struct VerifiedPeer {
 /// A failure that a service reports. `code` is one of [`pollux_wire::rpc_error_codes`] or the service's own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct RpcFault {
+pub struct RpcErrorReply {
     /// The kind of failure.
     pub code: u16,
     /// A human-readable message that names the object and the remedy.
     pub text: String,
 }
 
-impl RpcFault {
+impl RpcErrorReply {
     /// A fault with its code.
     #[must_use]
     pub fn new(code: u16, text: impl Into<String>) -> Self {
@@ -73,7 +73,7 @@ impl RpcFault {
 /// futures are dropped when the endpoint closes; work that must not stop half-way belongs to an actor.
 ///
 /// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR 0044).
-pub trait LinkService: Send + Sync + 'static {
+pub trait PeerRequestHandler: Send + Sync + 'static {
     /// The roles that may make this call.
     fn allowed(&self, method: u16) -> AllowedPeerRoles;
 
@@ -93,7 +93,7 @@ pub trait LinkService: Send + Sync + 'static {
         class: TrafficClass,
         method: u16,
         body: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, RpcFault>>;
+    ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>>;
 
     /// Serves a session until it ends. Returning, or dropping a stream unfinished, resets it.
     fn session(
@@ -107,5 +107,5 @@ pub trait LinkService: Send + Sync + 'static {
 
     /// Admits a node that holds a token, or refuses it with one of the token faults. The cluster state validates the
     /// token, its expiry and its single use.
-    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>>;
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>>;
 }

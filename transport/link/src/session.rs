@@ -53,11 +53,11 @@ impl QuicEndpoint {
                     return Err(PeerSessionOpenError::Refused { node, kind, fault });
                 }
                 // A connection that was dead before anything was sent is replaced once.
-                Err(SessionRequestError::NotOpened(error)) => lost = error,
-                Err(SessionRequestError::Response(RpcResponseReadError::Stream(source))) => {
+                Err(PeerSessionRequestError::NotOpened(error)) => lost = error,
+                Err(PeerSessionRequestError::Response(RpcResponseReadError::Stream(source))) => {
                     return Err(PeerSessionOpenError::Lost { node, kind, source });
                 }
-                Err(SessionRequestError::Response(
+                Err(PeerSessionRequestError::Response(
                     RpcResponseReadError::Malformed | RpcResponseReadError::TooLarge { .. },
                 )) => {
                     return Err(PeerSessionOpenError::Malformed { node, kind });
@@ -68,7 +68,7 @@ impl QuicEndpoint {
     }
 }
 
-enum SessionRequestError {
+enum PeerSessionRequestError {
     NotOpened(SessionStreamError),
     Response(RpcResponseReadError),
 }
@@ -78,15 +78,15 @@ async fn request_session(
     opening: RpcRequestHeader,
     header: Bytes,
     priority: i32,
-) -> Result<(SendStream, RecvStream, RpcResponse), SessionRequestError> {
-    let lost = |error: quinn::ConnectionError| SessionRequestError::NotOpened(error.into());
+) -> Result<(SendStream, RecvStream, RpcResponse), PeerSessionRequestError> {
+    let lost = |error: quinn::ConnectionError| PeerSessionRequestError::NotOpened(error.into());
     let (mut send, mut recv) = stream::wrap(connection.open_bi().await.map_err(lost)?);
     send.set_priority(priority);
     match framing::write_request(&mut send, opening, header).await {
         // The receiver does not want the rest; its answer has the reason.
         Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}
-        Err(error) => return Err(SessionRequestError::Response(RpcResponseReadError::Stream(error))),
+        Err(error) => return Err(PeerSessionRequestError::Response(RpcResponseReadError::Stream(error))),
     }
-    let answer = framing::read_response(&mut recv, 0).await.map_err(SessionRequestError::Response)?;
+    let answer = framing::read_response(&mut recv, 0).await.map_err(PeerSessionRequestError::Response)?;
     Ok((send, recv, answer))
 }

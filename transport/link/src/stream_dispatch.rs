@@ -18,7 +18,7 @@ use crate::{
     endpoint::EndpointState,
     framing::{self, RpcResponse},
     peer_role::AllowedPeerRoles,
-    service_trait::{RpcFault, TrafficClass, VerifiedPeer},
+    service_trait::{RpcErrorReply, TrafficClass, VerifiedPeer},
     stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
 };
 
@@ -81,14 +81,14 @@ impl InboundConnection {
     }
 
     /// Checks whether the service may get the exchange.
-    fn check(&self, opening: RpcRequestHeader) -> Result<(), RpcFault> {
+    fn check(&self, opening: RpcRequestHeader) -> Result<(), RpcErrorReply> {
         let VerifiedPeer { node, role, .. } = self.peer;
         let counters = &self.shared.counters;
         let method = opening.method;
         if !self.shared.service.admits(node) {
             counters.not_admitted.increment();
             let text = format!("{node} is no longer part of the cluster");
-            return Err(RpcFault::new(rpc_error_codes::NOT_ADMITTED, text));
+            return Err(RpcErrorReply::new(rpc_error_codes::NOT_ADMITTED, text));
         }
         let (what, roles, limit_bytes) = match opening.kind {
             RpcStreamKind::Call => ("call", self.shared.service.allowed(method), methods::limit(method).bytes()),
@@ -99,18 +99,18 @@ impl InboundConnection {
         };
         if roles == AllowedPeerRoles::None {
             counters.unknown_method.increment();
-            return Err(RpcFault::new(rpc_error_codes::METHOD, format!("there is no {what} {method}")));
+            return Err(RpcErrorReply::new(rpc_error_codes::METHOD, format!("there is no {what} {method}")));
         }
         if !roles.allows(role) {
             counters.wrong_role.increment();
             let text = format!("{what} {method} is not allowed for {node}, which is a {role}");
-            return Err(RpcFault::new(rpc_error_codes::ROLE, text));
+            return Err(RpcErrorReply::new(rpc_error_codes::ROLE, text));
         }
         if usize::try_from(opening.body_bytes).map_or(true, |size_bytes| size_bytes > limit_bytes) {
             counters.oversize.increment();
             let size_bytes = opening.body_bytes;
             let text = format!("{what} {method} has {size_bytes} bytes, the limit is {limit_bytes}");
-            return Err(RpcFault::new(rpc_error_codes::TOO_LARGE, text));
+            return Err(RpcErrorReply::new(rpc_error_codes::TOO_LARGE, text));
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl InboundConnection {
             Err(_) => {
                 self.shared.counters.busy.increment();
                 let text = format!("{} has reached its limit of concurrent requests here", self.peer.node);
-                self.respond(send, RpcResponse::Refused(RpcFault::new(rpc_error_codes::BUSY, text))).await;
+                self.respond(send, RpcResponse::Refused(RpcErrorReply::new(rpc_error_codes::BUSY, text))).await;
                 None
             }
         }
@@ -181,7 +181,7 @@ impl InboundConnection {
         let size_bytes = body.len();
         let text =
             format!("call {method} was executed, but its response has {size_bytes} bytes, the limit is {limit_bytes}");
-        RpcResponse::Fault(RpcFault::new(rpc_error_codes::ANSWER_TOO_LARGE, text))
+        RpcResponse::Fault(RpcErrorReply::new(rpc_error_codes::ANSWER_TOO_LARGE, text))
     }
 
     async fn respond(&self, send: &mut SendStream, response: RpcResponse) {

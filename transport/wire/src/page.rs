@@ -50,7 +50,7 @@ const KIND_DELTA: u8 = 3;
 
 /// The replication to which a frame belongs, and its position there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PageFrameStamp {
+pub struct PageStreamPosition {
     /// The VM whose memory it is.
     pub vm: VmId,
     /// The operation that sends it.
@@ -100,7 +100,7 @@ pub enum PageFrameError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageFrameHeader {
     /// The replication to which the frame belongs.
-    pub stamp: PageFrameStamp,
+    pub stamp: PageStreamPosition,
     /// True if the payload is one LZ4 block.
     pub compressed: bool,
     runs: usize,
@@ -163,7 +163,7 @@ impl PageFrameHeader {
         if compressed == full_size {
             return Err(PageFrameError::Payload);
         }
-        let stamp = PageFrameStamp {
+        let stamp = PageStreamPosition {
             vm: VmId(raw.vm.get()),
             operation: OpId(raw.operation),
             generation: Generation(raw.generation.get()),

@@ -34,7 +34,7 @@ const REPLICATION_BYTES_MAX: usize = 256 << 10;
 
 /// Access to the log. Cheap to clone; the clones are the readers of the replication tasks.
 #[derive(Clone)]
-pub(crate) struct LogStore {
+pub(crate) struct RaftLogStore {
     disk: Arc<RaftLogDatabase>,
     writer: RaftStoreWriter,
     in_flight: Arc<InFlightProposals>,
@@ -42,7 +42,7 @@ pub(crate) struct LogStore {
     last: Arc<Mutex<Option<LogId>>>,
 }
 
-impl LogStore {
+impl RaftLogStore {
     pub(super) fn load(
         disk: Arc<RaftLogDatabase>,
         writer: RaftStoreWriter,
@@ -83,7 +83,7 @@ fn purged(disk: &RaftLogDatabase) -> Result<Option<LogId>, RaftStoreError> {
     disk.purged()?.map(|bytes| decode(&bytes)).transpose().map_err(decode_failed)
 }
 
-impl RaftLogReader<TypeConfig> for LogStore {
+impl RaftLogReader<TypeConfig> for RaftLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -96,7 +96,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore {
+impl RaftLogStorage<TypeConfig> for RaftLogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {

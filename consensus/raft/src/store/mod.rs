@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use self::{
     database::{RaftLogDatabase, RaftStoreError, RaftStoreLocation},
     format8::VersionedStoreValue,
-    log::LogStore,
+    log::RaftLogStore,
     state_machine::ClusterStateMachine,
     writer::RaftStoreWriter,
 };
@@ -48,7 +48,7 @@ const FORMAT_8: u8 = 1;
 
 /// The components of an open store.
 pub(crate) struct OpenedRaftStore {
-    pub(crate) log: LogStore,
+    pub(crate) log: RaftLogStore,
     pub(crate) machine: ClusterStateMachine,
     pub(crate) writer: RaftStoreWriter,
     pub(crate) disk: Arc<RaftLogDatabase>,
@@ -83,7 +83,7 @@ pub(crate) async fn open(
     };
     let disk = Arc::new(disk?);
     let writer = RaftStoreWriter::start(store, &disk)?;
-    let log = LogStore::load(Arc::clone(&disk), writer.clone(), in_flight)?;
+    let log = RaftLogStore::load(Arc::clone(&disk), writer.clone(), in_flight)?;
     let machine = ClusterStateMachine::load(Arc::clone(&disk), writer.clone(), rules, view)?;
     Ok(OpenedRaftStore { log, machine, writer, disk })
 }

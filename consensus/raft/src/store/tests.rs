@@ -24,8 +24,8 @@ async fn open(store: &RaftStoreLocation) -> Result<OpenedRaftStore, RaftStoreErr
 
 struct OnDiskTestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, ClusterStateMachine, TempDir> for OnDiskTestStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, ClusterStateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, RaftLogStore, ClusterStateMachine, TempDir> for OnDiskTestStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, RaftLogStore, ClusterStateMachine), StorageError> {
         let directory = TempDir::new().unwrap();
         let opened = open(&RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None }).await.unwrap();
         Ok((directory, opened.log, opened.machine))
@@ -34,8 +34,8 @@ impl StoreBuilder<TypeConfig, LogStore, ClusterStateMachine, TempDir> for OnDisk
 
 struct InMemoryTestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, ClusterStateMachine, ()> for InMemoryTestStoreBuilder {
-    async fn build(&self) -> Result<((), LogStore, ClusterStateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, RaftLogStore, ClusterStateMachine, ()> for InMemoryTestStoreBuilder {
+    async fn build(&self) -> Result<((), RaftLogStore, ClusterStateMachine), StorageError> {
         let opened = open(&RaftStoreLocation::Memory(Arc::default())).await.unwrap();
         Ok(((), opened.log, opened.machine))
     }

@@ -20,10 +20,10 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(super) struct FakeNetwork(Mutex<FakeNetworkState>);
+pub(super) struct FakeRaftNetwork(Mutex<FakeRaftNetworkState>);
 
 #[derive(Default)]
-struct FakeNetworkState {
+struct FakeRaftNetworkState {
     attached: BTreeMap<NodeId, Consensus>,
     cut: BTreeSet<(NodeId, NodeId)>,
     /// A node whose messages take longer, and that time.
@@ -32,9 +32,9 @@ struct FakeNetworkState {
     lost_replies: BTreeMap<u16, usize>,
 }
 
-impl FakeNetwork {
+impl FakeRaftNetwork {
     pub(super) fn endpoint(self: &Arc<Self>, from: NodeId) -> Arc<dyn ConsensusNetwork> {
-        Arc::new(FakeNetworkEndpoint { from, network: Arc::clone(self), late: TaskTracker::new() })
+        Arc::new(FakeRaftEndpoint { from, network: Arc::clone(self), late: TaskTracker::new() })
     }
 
     pub(super) fn attach(&self, consensus: Consensus) {
@@ -88,15 +88,15 @@ impl FakeNetwork {
     }
 }
 
-struct FakeNetworkEndpoint {
+struct FakeRaftEndpoint {
     from: NodeId,
-    network: Arc<FakeNetwork>,
+    network: Arc<FakeRaftNetwork>,
     /// In-flight requests whose callers have timed out.
     late: TaskTracker,
 }
 
 #[async_trait]
-impl ConsensusNetwork for FakeNetworkEndpoint {
+impl ConsensusNetwork for FakeRaftEndpoint {
     async fn call(
         &self,
         node: NodeId,

@@ -188,7 +188,7 @@ async fn a_node_that_lost_only_the_leader_does_not_depose_it_either() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_node_leads_again_after_a_power_cut() {
-    let cluster = InMemoryRaftCluster::bootstrap(LogRetention::default()).await;
+    let cluster = InMemoryRaftCluster::bootstrap(RaftLogRetention::default()).await;
     cluster.add_token(1, 42).await;
     cluster.kill(1).await;
 

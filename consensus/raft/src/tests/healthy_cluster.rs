@@ -4,7 +4,7 @@ use pollux_state::{
     VmCommand,
     failure_detector::LivenessVerdict,
     id::Generation,
-    vm::{StopCause, VmOwnershipPhase},
+    vm::{VmOwnershipPhase, VmStopCause},
 };
 
 use super::{membership::run_a_vm, *};
@@ -67,7 +67,7 @@ async fn proposals_are_idempotent_by_id() {
 
 #[tokio::test(start_paused = true)]
 async fn bootstrap_repeats_only_with_the_same_proposal() {
-    let cluster = InMemoryRaftCluster::bootstrap(LogRetention::default()).await;
+    let cluster = InMemoryRaftCluster::bootstrap(RaftLogRetention::default()).await;
     let first = cluster.node(1);
 
     assert_eq!(first.bootstrap(bootstrap(1), SOON).await.unwrap().outcome, Outcome::Joined(NodeId(1)));
@@ -94,7 +94,7 @@ async fn without_sender_check_forged_proposal_stops_a_vm() {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     let vm = run_a_vm(&mut cluster, 3).await;
     let (expect, incarnation) = (Generation(1), Incarnation(1));
-    let release = VmCommand::Release { vm, expect, incarnation, cause: StopCause::Operator };
+    let release = VmCommand::Release { vm, expect, incarnation, cause: VmStopCause::Operator };
     let forged = proposal(900, NodeId(3), release.into());
     let checked = cluster.node(1).propose(forged.clone(), SOON).await;
     assert!(matches!(checked, Err(crate::ProposeError::Refused { .. })), "{checked:?}");

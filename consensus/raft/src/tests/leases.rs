@@ -2,7 +2,7 @@
 
 use pollux_state::{
     VmCommand,
-    failover_history::HaRestartTiming,
+    failover_history::MeasuredHaRestartDelays,
     feature_level::LEVEL,
     id::Generation,
     limits::LEASE_MS,
@@ -27,8 +27,14 @@ async fn cluster() -> (InMemoryRaftCluster, pollux_state::id::VmId) {
 }
 
 fn restart(vm: pollux_state::id::VmId, expect: u64) -> Command {
-    VmCommand::Restart { vm, expect: Generation(expect), to: NodeId(2), term: 0, silence: HaRestartTiming::default() }
-        .into()
+    VmCommand::Restart {
+        vm,
+        expect: Generation(expect),
+        to: NodeId(2),
+        term: 0,
+        silence: MeasuredHaRestartDelays::default(),
+    }
+    .into()
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use pollux_state::{
     VmCommand,
     id::{Generation, VmId},
     limits::LOST_AFTER_MS,
-    vm::{DesiredState, GuestWatchdogAction, VmPlacementPriority, VmSpec},
+    vm::{DesiredVmState, GuestWatchdogAction, VmPlacementPriority, VmSpec},
 };
 
 use super::*;
@@ -55,7 +55,7 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         windows: false,
         priority: VmPlacementPriority::Normal,
     };
-    let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredState::Running };
+    let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
     let Outcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
     let incarnation = cluster.node(owner).watch().borrow().state.nodes[&NodeId(owner)].incarnation;
     let claim = Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation });

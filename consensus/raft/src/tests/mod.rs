@@ -19,9 +19,10 @@ use pollux_state::{
 };
 use tokio::time::{error::Elapsed, timeout};
 
-use self::fake_network::FakeNetwork;
+use self::fake_network::FakeRaftNetwork;
 use crate::{
-    AppliedState, Consensus, ConsensusConfig, LogRetention, ProposeError, RaftRole, RaftStoreLocation, SimulatedLogDisk,
+    AppliedState, Consensus, ConsensusConfig, ProposeError, RaftLogRetention, RaftRole, RaftStoreLocation,
+    SimulatedLogDisk,
 };
 
 /// Longer than any operation here, in simulated time.
@@ -60,15 +61,15 @@ fn token(number: u64, by: NodeId) -> Proposal {
 
 /// A cluster of consensus layers; node ids begin with 1.
 struct InMemoryRaftCluster {
-    network: Arc<FakeNetwork>,
+    network: Arc<FakeRaftNetwork>,
     disks: Vec<Arc<SimulatedLogDisk>>,
-    retention: LogRetention,
+    retention: RaftLogRetention,
     proposals: u64,
 }
 
 impl InMemoryRaftCluster {
     /// Bootstraps a single node.
-    async fn bootstrap(retention: LogRetention) -> Self {
+    async fn bootstrap(retention: RaftLogRetention) -> Self {
         let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
         cluster.disks.push(Arc::default());
         let first = cluster.start(1).await;
@@ -79,7 +80,7 @@ impl InMemoryRaftCluster {
 
     /// A cluster of `size` joined nodes with its final number of voters.
     async fn with_nodes(size: u64) -> Self {
-        let mut cluster = Self::bootstrap(LogRetention::default()).await;
+        let mut cluster = Self::bootstrap(RaftLogRetention::default()).await;
         for _ in 1..size {
             cluster.join().await;
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const SHORT: LogRetention = LogRetention { snapshot_after: 100, entries_kept: 10 };
+const SHORT: RaftLogRetention = RaftLogRetention { snapshot_after: 100, entries_kept: 10 };
 
 /// Appends `count` entries with little effect: repeated bootstraps, each refused.
 async fn fill(cluster: &InMemoryRaftCluster, first: u64, count: u64) {

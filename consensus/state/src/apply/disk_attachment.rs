@@ -12,7 +12,7 @@ use crate::{
     id::{Generation, VmId, VolumeId},
     limits::DISKS_MAX,
     operation::{Operation, OperationKind},
-    vm::{DesiredState, Disk, HotpluggableDevice, Vm, VmOwnershipPhase},
+    vm::{AttachedDisk, DesiredVmState, HotpluggableDevice, Vm, VmOwnershipPhase},
     volume::Volume,
 };
 
@@ -28,7 +28,7 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
 
         let spec = &mut self.vm_mut(vm_id)?.spec;
-        spec.disks.insert(if boot { 0 } else { spec.disks.len() }, Disk::data(id));
+        spec.disks.insert(if boot { 0 } else { spec.disks.len() }, AttachedDisk::data(id));
         if let Some(ports) = spec.ports.as_mut().filter(|_| boot) {
             // The guest sees it first.
             ports.disks.clear();
@@ -93,7 +93,7 @@ impl LogEntryApplier<'_> {
     /// The VM, if it is stopped and not about to start.
     pub(super) fn stopped_vm(&self, id: VmId) -> Result<&Vm, Refusal> {
         let vm = self.vm(id)?;
-        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
+        if vm.desired == DesiredVmState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let reason = format!(
                 "its volumes can only be changed while it is stopped; run `pollux vm stop {}` first",
                 vm.spec.name

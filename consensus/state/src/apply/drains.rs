@@ -12,10 +12,10 @@ use crate::{
     feature_level::SUCCESSORS_SINCE,
     id::{NodeId, OpId},
     limits::DRAIN_EXEMPT_MAX,
-    node::{Drain, DrainSpec},
+    node::{DrainSpec, NodeDrain},
     operation::{Operation, OperationKind, OperationResult},
     text_sanitizing::sanitize,
-    vm::{DesiredState, Vm},
+    vm::{DesiredVmState, Vm},
 };
 
 impl ClusterState {
@@ -49,7 +49,7 @@ impl Vm {
     pub fn is_on(&self, node: NodeId) -> bool {
         match self.phase.owner() {
             Some(owner) => owner.node == node,
-            None => self.home == node && self.desired == DesiredState::Running,
+            None => self.home == node && self.desired == DesiredVmState::Running,
         }
     }
 }
@@ -59,7 +59,7 @@ impl LogEntryApplier<'_> {
         let node = self.node(id)?;
         let (name, before) = (node.name.clone(), node.drain.clone());
         let Some(request) = drain else {
-            if let Some(Drain { op, .. }) = before {
+            if let Some(NodeDrain { op, .. }) = before {
                 self.undrain(id, op);
             }
             return Ok(Outcome::Done);
@@ -78,12 +78,12 @@ impl LogEntryApplier<'_> {
         // Asking again while the drain is in progress continues the same operation.
         let ongoing = before.filter(|drain| self.state.operations.get(&drain.op).is_some_and(|it| it.ended.is_none()));
         let (op, since) = match ongoing {
-            Some(Drain { op, since, .. }) => (op, since),
+            Some(NodeDrain { op, since, .. }) => (op, since),
             None => (self.begin_drain(id, &name)?, self.proposal.at),
         };
         self.cordon(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
-            node.drain = Some(Drain { op, since, wish: request });
+            node.drain = Some(NodeDrain { op, since, wish: request });
         }
         self.event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Accepted(op))

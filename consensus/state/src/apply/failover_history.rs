@@ -14,7 +14,7 @@ use crate::{
     failover_history::{CompletedFailover, FailoverKind, OutageBreakdown, PendingFailover},
     feature_level::{EXPOSURE_SINCE, FAILOVERS_SINCE, STORAGE_EXPOSURE_SINCE},
     id::VmId,
-    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
     volume::Volume,
 };
 
@@ -28,8 +28,10 @@ impl ClusterState {
     /// A volume of a running VM with restart protection that is on one node only, or in sync only on the VM's own.
     #[must_use]
     pub fn restart_blocker(&self, vm: &Vm) -> Option<&Volume> {
-        let host =
-            vm.phase.owner().filter(|_| vm.protection == Protection::Restart && vm.desired == DesiredState::Running)?;
+        let host = vm
+            .phase
+            .owner()
+            .filter(|_| vm.protection == Protection::Restart && vm.desired == DesiredVmState::Running)?;
         vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)).find(|volume| {
             let node = |replica: &_| self.node_of_replica(volume, *replica);
             volume.replicas.keys().all(|replica| node(replica) == node(&volume.authority))
@@ -39,10 +41,10 @@ impl ClusterState {
 
     /// True while the failover can still complete.
     fn is_outage_open(&self, id: VmId, outage: &PendingFailover) -> bool {
-        let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == DesiredState::Running) else { return false };
+        let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == DesiredVmState::Running) else { return false };
         let ongoing = match &vm.phase {
             // It has not started yet, or the first start failed.
-            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) | StopCause::StartFailed(_) } => {
+            VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost(_) | VmStopCause::StartFailed(_) } => {
                 outage.kind == FailoverKind::Restart && vm.home == outage.to.node
             }
             VmOwnershipPhase::Stopped { .. } => false,

@@ -20,13 +20,13 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
-    failover_history::{FailoverKind, HaRestartTiming, PendingFailover},
+    failover_history::{FailoverKind, MeasuredHaRestartDelays, PendingFailover},
     feature_level::MIGRATION_LEASES_SINCE,
     frozen_reason_texts::LEFT_SET,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VmId},
     operation::OperationResult,
     text_sanitizing::sanitize,
-    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase, VmSpec},
+    vm::{DesiredVmState, Protection, VmOwnershipPhase, VmSpec, VmStopCause},
     volume::Volume,
 };
 
@@ -92,10 +92,10 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         to: NodeId,
         term: u64,
-        silence: HaRestartTiming,
+        silence: MeasuredHaRestartDelays,
     ) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
-        if vm.protection == Protection::None || vm.desired != DesiredState::Running {
+        if vm.protection == Protection::None || vm.desired != DesiredVmState::Running {
             return Err(Refusal::wrong_phase(vm, "it is not set to restart elsewhere automatically"));
         }
         if vm.has_synced_secondary() {
@@ -128,7 +128,8 @@ impl LogEntryApplier<'_> {
         if owned {
             let why = format!("{host} stopped responding");
             vm.failed_starts = 0;
-            generation = self.enter_phase(id, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(why.clone()) })?;
+            generation =
+                self.enter_phase(id, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost(why.clone()) })?;
             if let Some(op) = failed_migration {
                 self.end_operation(op, OperationResult::Failed { reason: sanitize(&why) });
             }

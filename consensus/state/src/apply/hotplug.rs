@@ -10,7 +10,7 @@ use crate::{
     command::{Outcome, Refusal},
     feature_level::LOCKSTEP_HOTPLUG_SINCE,
     id::{Generation, Incarnation, VmId, VolumeId},
-    vm::{Disk, DiskRole, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
+    vm::{AttachedDisk, DiskRole, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
 };
 
 impl LogEntryApplier<'_> {
@@ -191,8 +191,8 @@ fn has_nic(spec: &VmSpec, device: &HotpluggableDevice) -> bool {
 fn with_device(spec: &VmSpec, device: &HotpluggableDevice) -> VmSpec {
     let mut spec = spec.clone();
     match device {
-        HotpluggableDevice::Disk(volume) => spec.disks.push(Disk::data(*volume)),
-        HotpluggableDevice::Disc(volume, drive) => spec.disks.push(Disk::iso(*volume, *drive)),
+        HotpluggableDevice::Disk(volume) => spec.disks.push(AttachedDisk::data(*volume)),
+        HotpluggableDevice::Disc(volume, drive) => spec.disks.push(AttachedDisk::iso(*volume, *drive)),
         HotpluggableDevice::Nic(nic) => spec.nics.push(nic.clone()),
     }
     spec.assign_ports()

@@ -28,14 +28,14 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
-    failover_history::{FailoverKind, HaRestartTiming, PendingFailover},
+    failover_history::{FailoverKind, MeasuredHaRestartDelays, PendingFailover},
     feature_level::{FAILED_TAKEOVERS_SINCE, SUCCESSORS_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
     limits::{LATENCY_MS, THROTTLE_PERCENT},
     operation::OperationKind,
     text_sanitizing::sanitize,
     vm::{
-        DesiredState, LockstepPair, LockstepPolicy, PairReplacementNode, PairRole, PendingTakeover, Protection, Vm,
+        DesiredVmState, LockstepPair, LockstepPolicy, PairReplacementNode, PairRole, PendingTakeover, Protection, Vm,
         VmOwnershipPhase, VmSpec,
     },
     volume::Volume,
@@ -168,7 +168,7 @@ impl LogEntryApplier<'_> {
         let VmOwnershipPhase::Running { owner } = vm.phase else {
             return Err(Refusal::wrong_phase(vm, "only a running VM that is not migrating can be protected"));
         };
-        if vm.protection != Protection::Lockstep || vm.effective_desired() != DesiredState::Running {
+        if vm.protection != Protection::Lockstep || vm.effective_desired() != DesiredVmState::Running {
             return Err(Refusal::wrong_phase(vm, "it is not configured for lockstep, or is being stopped"));
         }
         let replaced = vm.owner_and_secondary().1.filter(|it| it.node != to && self.state.level >= SUCCESSORS_SINCE);
@@ -268,7 +268,7 @@ impl LogEntryApplier<'_> {
             // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
             vm.leased = vm.needs_lease();
         }
-        let (kind, silence) = (FailoverKind::Lockstep, HaRestartTiming::default());
+        let (kind, silence) = (FailoverKind::Lockstep, MeasuredHaRestartDelays::default());
         self.begin_outage(id, PendingFailover { kind, from: before.node, to: claimed, silence });
         let (to, from) = (self.node_name(by), self.node_name(before.node));
         let text = format!("{to} takes VM {name} over from {from}: {}", sanitize(reason));

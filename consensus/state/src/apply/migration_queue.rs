@@ -25,7 +25,7 @@ use crate::{
     limits::MIGRATIONS_PER_NODE_MAX,
     operation::{Operation, OperationKind, OperationResult},
     vm::{
-        DesiredState, PairReplacementNode, PairRole, Vm,
+        DesiredVmState, PairReplacementNode, PairRole, Vm,
         VmOwnershipPhase::{self, Arriving, Moving, Running, Stopped},
     },
     volume::StorageMigrationStage,
@@ -164,7 +164,7 @@ impl LogEntryApplier<'_> {
         let owner = match vm.phase {
             Running { owner } if !cold && same && owner.node == from => owner,
             Stopped { .. } if cold && same && vm.home == from => {
-                let stays = vm.desired != DesiredState::Running;
+                let stays = vm.desired != DesiredVmState::Running;
                 return if stays { Ok(QueuedMigrationMode::Cold) } else { Err(QueuedMigrationFailure::Starting) };
             }
             Running { owner } if owner.node != from => {
@@ -174,7 +174,7 @@ impl LogEntryApplier<'_> {
                 return Err(QueuedMigrationFailure::PhaseChanged(vm.phase.clone()));
             }
         };
-        if vm.effective_desired() != DesiredState::Running {
+        if vm.effective_desired() != DesiredVmState::Running {
             return Err(QueuedMigrationFailure::Stopping);
         }
         if !self.state.is_current(owner) {

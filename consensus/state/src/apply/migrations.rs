@@ -14,7 +14,7 @@ use crate::{
     operation::{MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult, VolumeMigratingWithVm},
     text_sanitizing::sanitize,
     vm::{
-        DesiredState, Vm,
+        DesiredVmState, Vm,
         VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
     },
 };
@@ -44,13 +44,13 @@ impl LogEntryApplier<'_> {
         }
         let vm = self.vm_at(id, expect)?;
         let (from, cold) = match (vm.display_phase(), vm.effective_desired()) {
-            (Running { owner }, DesiredState::Running) => (owner.node, false),
-            (Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
-            (Running { .. }, DesiredState::Stopped { .. }) => {
+            (Running { owner }, DesiredVmState::Running) => (owner.node, false),
+            (Stopped { .. }, DesiredVmState::Stopped { .. }) => (vm.home, true),
+            (Running { .. }, DesiredVmState::Stopped { .. }) => {
                 let why = "it is being stopped; wait until it has stopped, or start it again";
                 return Err(Refusal::wrong_phase(vm, why));
             }
-            (Stopped { .. }, DesiredState::Running) => {
+            (Stopped { .. }, DesiredVmState::Running) => {
                 return Err(Refusal::wrong_phase(vm, "it is being started; wait until it runs, or stop it first"));
             }
             (Moving { .. } | Arriving { .. }, _) => {

@@ -13,7 +13,7 @@ use crate::{
     node::RemovedNode,
     operation::OperationResult,
     text_sanitizing::sanitize,
-    vm::{DesiredState, StopCause, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, Vm, VmOwnershipPhase, VmStopCause},
 };
 
 impl LogEntryApplier<'_> {
@@ -30,10 +30,10 @@ impl LogEntryApplier<'_> {
 
         let vm = self.vm_mut(id)?;
         // A person decides where to start it next, since only they can know what the guest left behind.
-        vm.desired = DesiredState::Stopped { force: false };
+        vm.desired = DesiredVmState::Stopped { force: false };
         vm.failed_starts = 0;
         let generation =
-            self.enter_phase(id, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(sanitize(&declaration)) })?;
+            self.enter_phase(id, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost(sanitize(&declaration)) })?;
         if let Some(op) = failed_migration {
             let reason = sanitize(&format!("the VM was released: {declaration}"));
             self.end_operation(op, OperationResult::Failed { reason });
@@ -72,8 +72,8 @@ impl LogEntryApplier<'_> {
         for vm in &rehomed {
             let vm = self.vm_mut(*vm)?;
             vm.home = new_home;
-            if vm.desired == DesiredState::Running {
-                vm.desired = DesiredState::Stopped { force: false };
+            if vm.desired == DesiredVmState::Running {
+                vm.desired = DesiredVmState::Stopped { force: false };
                 vm.failed_starts = 0;
             }
         }
@@ -124,7 +124,7 @@ impl LogEntryApplier<'_> {
                  moment"
             ));
         }
-        let wanted = !lost && vm.home == node && vm.desired == DesiredState::Running;
+        let wanted = !lost && vm.home == node && vm.desired == DesiredVmState::Running;
         wanted.then(|| format!("VM {name} is about to start there; start it elsewhere (--node) or stop it first"))
     }
 }

@@ -10,9 +10,9 @@ use crate::{
     id::{Generation, Incarnation, OpId, Owner, VmId},
     limits::STEADY_RUN_MS,
     operation::OperationResult,
-    smbios_uuid::MachineUuid,
+    smbios_uuid::SmbiosUuid,
     text_sanitizing::sanitize,
-    vm::{DesiredState, StopCause, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, Vm, VmOwnershipPhase, VmStopCause},
 };
 
 impl LogEntryApplier<'_> {
@@ -25,7 +25,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::not_owner(vm, by, format!("its home is {}", self.node_name(vm.home))));
         }
         self.check_incarnation(vm, owner)?;
-        if vm.desired != DesiredState::Running {
+        if vm.desired != DesiredVmState::Running {
             return Err(Refusal::wrong_phase(vm, "it is being stopped; start it first"));
         }
         let failed_migration = self.check_claimable(vm, owner)?;
@@ -33,7 +33,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, why));
         }
         let revived = !matches!(vm.phase, VmOwnershipPhase::Stopped { .. });
-        let uuid = (self.state.level >= UUIDS_SINCE).then(|| MachineUuid::from_proposal(self.proposal.id));
+        let uuid = (self.state.level >= UUIDS_SINCE).then(|| SmbiosUuid::from_proposal(self.proposal.id));
         let vm = self.vm_mut(id)?;
         vm.end_run();
         vm.spec.uuid = vm.spec.uuid.or(uuid);
@@ -114,7 +114,7 @@ impl LogEntryApplier<'_> {
         id: VmId,
         expect: Generation,
         incarnation: Incarnation,
-        cause: &StopCause,
+        cause: &VmStopCause,
     ) -> ApplyResult {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
@@ -138,9 +138,9 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_mut(id)?;
         vm.failed_starts = failed_starts(vm, &cause, at);
         if vm.reboot.is_none() && stays_stopped(vm, &cause) {
-            vm.desired = DesiredState::Stopped { force: false };
+            vm.desired = DesiredVmState::Stopped { force: false };
         }
-        let (vm_name, restarts) = (vm.spec.name.clone(), vm.reboot.is_some() && vm.desired == DesiredState::Running);
+        let (vm_name, restarts) = (vm.spec.name.clone(), vm.reboot.is_some() && vm.desired == DesiredVmState::Running);
         let generation = self.enter_phase(id, VmOwnershipPhase::Stopped { cause: cause.clone() })?;
         let host = self.node_name(by);
         if let Some(op) = failed_migration {
@@ -150,41 +150,41 @@ impl LogEntryApplier<'_> {
         let about = EventSubject { node: Some(by), vm: Some(id), op: failed_migration, ..EventSubject::default() };
         // The trigger of the restart has its own event.
         let why =
-            if restarts && cause == StopCause::Operator { "it is restarting".to_string() } else { cause.to_string() };
+            if restarts && cause == VmStopCause::Operator { "it is restarting".to_string() } else { cause.to_string() };
         self.event(about, format!("VM {vm_name} stopped on {host}: {why}"));
         Ok(Outcome::Owned(generation))
     }
 }
 
 /// The cause as it is recorded; `None` if the proposal may not give this cause.
-fn sanitize_cause(cause: &StopCause) -> Option<StopCause> {
+fn sanitize_cause(cause: &VmStopCause) -> Option<VmStopCause> {
     match cause {
-        StopCause::New | StopCause::HostLost(_) => None,
-        StopCause::GuestPowerOff | StopCause::Operator | StopCause::DaemonEnded => Some(cause.clone()),
-        StopCause::QemuEnded(detail) => Some(StopCause::QemuEnded(sanitize(detail))),
-        StopCause::StartFailed(detail) => Some(StopCause::StartFailed(sanitize(detail))),
+        VmStopCause::New | VmStopCause::HostLost(_) => None,
+        VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::DaemonEnded => Some(cause.clone()),
+        VmStopCause::QemuEnded(detail) => Some(VmStopCause::QemuEnded(sanitize(detail))),
+        VmStopCause::StartFailed(detail) => Some(VmStopCause::StartFailed(sanitize(detail))),
     }
 }
 
 /// True if the VM is to stay stopped: the guest or a user wanted that, or the VM does not restart by itself.
-fn stays_stopped(vm: &Vm, cause: &StopCause) -> bool {
+fn stays_stopped(vm: &Vm, cause: &VmStopCause) -> bool {
     match cause {
-        StopCause::GuestPowerOff => true,
-        StopCause::DaemonEnded => vm.desired == DesiredState::Running && !vm.restarts_with_daemon(),
+        VmStopCause::GuestPowerOff => true,
+        VmStopCause::DaemonEnded => vm.desired == DesiredVmState::Running && !vm.restarts_with_daemon(),
         // The desired state is already recorded, and may have changed since: a start after the stop wins.
-        StopCause::Operator => matches!(vm.desired, DesiredState::Stopped { .. }),
-        StopCause::New | StopCause::QemuEnded(_) | StopCause::StartFailed(_) | StopCause::HostLost(_) => false,
+        VmStopCause::Operator => matches!(vm.desired, DesiredVmState::Stopped { .. }),
+        VmStopCause::New | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) | VmStopCause::HostLost(_) => false,
     }
 }
 
 /// The number of failed starts in a row, this stop included. The elapsed time comes from the nodes' clocks and may be
 /// wrong; it only decides the delay before the next start.
-fn failed_starts(vm: &Vm, cause: &StopCause, at: u64) -> u32 {
+fn failed_starts(vm: &Vm, cause: &VmStopCause, at: u64) -> u32 {
     match cause {
-        StopCause::New | StopCause::DaemonEnded | StopCause::HostLost(_) => vm.failed_starts,
-        StopCause::GuestPowerOff | StopCause::Operator => 0,
-        StopCause::StartFailed(_) => vm.failed_starts.saturating_add(1),
-        StopCause::QemuEnded(_) if at.saturating_sub(vm.since) >= STEADY_RUN_MS => 1,
-        StopCause::QemuEnded(_) => vm.failed_starts.saturating_add(1),
+        VmStopCause::New | VmStopCause::DaemonEnded | VmStopCause::HostLost(_) => vm.failed_starts,
+        VmStopCause::GuestPowerOff | VmStopCause::Operator => 0,
+        VmStopCause::StartFailed(_) => vm.failed_starts.saturating_add(1),
+        VmStopCause::QemuEnded(_) if at.saturating_sub(vm.since) >= STEADY_RUN_MS => 1,
+        VmStopCause::QemuEnded(_) => vm.failed_starts.saturating_add(1),
     }
 }

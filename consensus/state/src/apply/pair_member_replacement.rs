@@ -22,7 +22,7 @@ use crate::{
     id::{Generation, NodeId, OpId, Owner, VmId},
     operation::{MigrationReport, Operation, OperationKind, OperationResult},
     text_sanitizing::sanitize,
-    vm::{DesiredState, LockstepPair, PairReplacementNode, PairRole, Protection, Vm},
+    vm::{DesiredVmState, LockstepPair, PairReplacementNode, PairRole, Protection, Vm},
     volume::Volume,
 };
 
@@ -92,7 +92,7 @@ impl ClusterState {
         let (name, second) = (self.node_name(successor.to.node), successor.resulting_pair(owner, secondary).1);
         if self.operations.get(&successor.op).is_some_and(|operation| operation.cancel) {
             Some("a user cancelled it".into())
-        } else if vm.effective_desired() != DesiredState::Running {
+        } else if vm.effective_desired() != DesiredVmState::Running {
             Some("the VM is being stopped".into())
         } else if let Some(gone) = [successor.to, owner, secondary].into_iter().find(|daemon| !self.is_current(*daemon))
         {

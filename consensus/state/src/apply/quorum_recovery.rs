@@ -78,7 +78,7 @@ impl ClusterState {
         // The permission for faults was given for a healthy cluster.
         state.chaos = ChaosState::default();
         // It refers to positions in the old log.
-        state.availability = crate::availability_events::RecordedAvailability::default();
+        state.availability = crate::outage_event_dedup::OutageEventDedup::default();
         let command = Command::SetHealing { healing: HaSettings::default() };
         let proposal = Proposal { user: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();

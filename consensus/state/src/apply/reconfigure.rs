@@ -9,7 +9,7 @@ use crate::{
     text_sanitizing::list,
     validation::check_name,
     vm::{
-        CompareAndSetVmSettings, DesiredState, Disk, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
+        AttachedDisk, CompareAndSetVmSettings, DesiredVmState, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
         VmSpecChange,
     },
 };
@@ -72,7 +72,7 @@ impl LogEntryApplier<'_> {
     /// The owner stops the VM; since its desired state is still running, its home then starts it again.
     pub(super) fn reboot(&mut self, id: VmId, force: bool) -> ApplyResult {
         let vm = self.vm(id)?;
-        if vm.phase.owner().is_none() || vm.desired != DesiredState::Running {
+        if vm.phase.owner().is_none() || vm.desired != DesiredVmState::Running {
             let reason =
                 format!("it is not running, or is being stopped; `pollux vm start {}` starts it", vm.spec.name);
             return Err(Refusal::wrong_phase(vm, reason));
@@ -90,7 +90,7 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_at(id, expect)?;
         let Some(owner) = vm.phase.owner() else { return Err(Refusal::wrong_phase(vm, "it is not running")) };
         self.check_proposed_by(vm, owner, incarnation)?;
-        let then = if vm.desired == DesiredState::Running { "restarting it" } else { "stopping it immediately" };
+        let then = if vm.desired == DesiredVmState::Running { "restarting it" } else { "stopping it immediately" };
         let text = format!("VM {} is hung on {}: its watchdog has expired; {then}", vm.spec.name, self.node_name(by));
         let vm = self.vm_mut(id)?;
         vm.reboot = Some(PendingReboot { force: true });
@@ -132,7 +132,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Checks that a VM can have these volumes in place of its own.
-    fn check_disk_change(&self, id: VmId, disks: &[Disk]) -> Result<(), Refusal> {
+    fn check_disk_change(&self, id: VmId, disks: &[AttachedDisk]) -> Result<(), Refusal> {
         let old = &self.stopped_vm(id)?.spec.disks;
         for disk in disks.iter().filter(|disk| !has_volume(old, disk.volume)) {
             self.check_attachable_to(id, self.volume(disk.volume)?)?;
@@ -143,7 +143,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Gives the VM the volumes of `disks` in place of its own. The caller changes its specification afterwards.
-    pub(super) fn reassign_disks(&mut self, id: VmId, disks: &[Disk]) {
+    pub(super) fn reassign_disks(&mut self, id: VmId, disks: &[AttachedDisk]) {
         let (old, new) = (self.disks_of(id), disks.iter().map(|disk| disk.volume));
         for (volume, had, has) in
             old.iter().copied().chain(new).map(|it| (it, old.contains(&it), has_volume(disks, it)))
@@ -156,7 +156,7 @@ impl LogEntryApplier<'_> {
     }
 }
 
-fn has_volume(disks: &[Disk], volume: VolumeId) -> bool {
+fn has_volume(disks: &[AttachedDisk], volume: VolumeId) -> bool {
     disks.iter().any(|disk| disk.volume == volume)
 }
 

@@ -12,7 +12,7 @@ use crate::{
     limits::KEEP_MS_MAX,
     operation::{Operation, OperationKind, OperationResult},
     text_sanitizing::sanitize,
-    volume::{StorageMigration, StorageMigrationStage, VerifiedCopy, Volume},
+    volume::{StorageMigration, StorageMigrationStage, VerifiedReplicaCopy, Volume},
 };
 
 impl LogEntryApplier<'_> {
@@ -82,7 +82,7 @@ impl LogEntryApplier<'_> {
         let about = EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() };
         match comparison {
             ReplicaDigestComparison::Equal(report) => {
-                let kept = VerifiedCopy { since: self.proposal.at, report: *report };
+                let kept = VerifiedReplicaCopy { since: self.proposal.at, report: *report };
                 self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
                 let old = self.state.volumes.get(&id).map(|it| self.state.replica_location(it, moving.from));
                 let old = old.unwrap_or_default();

@@ -8,11 +8,11 @@ use crate::{
     id::{Generation, NodeId, OpId, VmId},
     limits::VMS_MAX,
     operation::{OperationKind, OperationResult},
-    vm::{AffinityRules, DesiredState, LockstepPolicy, Protection, StopCause, Vm, VmOwnershipPhase, VmSpec},
+    vm::{AffinityRules, DesiredVmState, LockstepPolicy, Protection, Vm, VmOwnershipPhase, VmSpec, VmStopCause},
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredState) -> ApplyResult {
+    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredVmState) -> ApplyResult {
         spec.validate()?;
         let home_name = self.host(home)?.name.clone();
         self.check_unique(spec, None)?;
@@ -31,7 +31,7 @@ impl LogEntryApplier<'_> {
             desired,
             home,
             generation: Generation::default(),
-            phase: VmOwnershipPhase::Stopped { cause: StopCause::New },
+            phase: VmOwnershipPhase::Stopped { cause: VmStopCause::New },
             failed_starts: 0,
             since: now,
             created: now,
@@ -57,7 +57,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Any node may pass on a user's request. Allowed in every phase: the owner sees it and acts.
-    pub(super) fn set_desired(&mut self, id: VmId, desired: DesiredState, home: Option<NodeId>) -> ApplyResult {
+    pub(super) fn set_desired(&mut self, id: VmId, desired: DesiredVmState, home: Option<NodeId>) -> ApplyResult {
         let vm = self.vm(id)?;
         let before = (vm.desired, vm.home);
         let home = home.unwrap_or(vm.home);
@@ -71,17 +71,17 @@ impl LogEntryApplier<'_> {
         vm.desired = desired;
         vm.home = home;
         match desired {
-            DesiredState::Running => vm.failed_starts = 0,
+            DesiredVmState::Running => vm.failed_starts = 0,
             // A stop cancels a pending reboot.
-            DesiredState::Stopped { .. } => vm.reboot = None,
+            DesiredVmState::Stopped { .. } => vm.reboot = None,
         }
         let name = vm.spec.name.clone();
         if before != (desired, home) {
             let host = self.node_name(home);
             let text = match desired {
-                DesiredState::Running => format!("VM {name} is being started on {host}"),
-                DesiredState::Stopped { force: false } => format!("VM {name} is being stopped"),
-                DesiredState::Stopped { force: true } => format!("VM {name} is being stopped immediately"),
+                DesiredVmState::Running => format!("VM {name} is being started on {host}"),
+                DesiredVmState::Stopped { force: false } => format!("VM {name} is being stopped"),
+                DesiredVmState::Stopped { force: true } => format!("VM {name} is being stopped immediately"),
             };
             self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
@@ -90,7 +90,7 @@ impl LogEntryApplier<'_> {
 
     pub(super) fn delete_vm(&mut self, id: VmId) -> ApplyResult {
         let vm = self.vm(id)?;
-        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
+        if vm.desired == DesiredVmState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let reason = format!("it is not stopped; run `pollux vm stop {}` first", vm.spec.name);
             return Err(Refusal::wrong_phase(vm, reason));
         }

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, Owner, VolumeId},
-    vm::{DesiredState, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase},
     volume::{Volume, VolumeHold, VolumeHoldPurpose},
 };
 
@@ -99,7 +99,7 @@ impl LogEntryApplier<'_> {
     /// Checks that the VM that uses the volume, if any, is stopped and is to stay so.
     pub(super) fn check_vm_stopped(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
-        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
+        if vm.desired == DesiredVmState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let name = &vm.spec.name;
             let reason = format!("VM {name} is using it, or is about to start; run `pollux vm stop {name}` first");
             return Err(Refusal::volume(volume, reason));

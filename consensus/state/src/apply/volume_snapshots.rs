@@ -20,12 +20,12 @@ use crate::{
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{REPLICAS_MAX, VOLUMES_MAX},
     validation::check_name,
-    volume::{Replica, Snapshot, Volume},
+    volume::{Replica, Volume, VolumeSnapshot},
 };
 
 /// Refuses a read-only volume.
 pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
-    let Some(Snapshot { label, .. }) = &volume.snapshot else { return Ok(()) };
+    let Some(VolumeSnapshot { label, .. }) = &volume.snapshot else { return Ok(()) };
     let reason = format!("{} is a snapshot ({label}) and read-only; clone it, and use the clone", volume.name);
     Err(Refusal::volume(volume, reason))
 }
@@ -73,7 +73,7 @@ impl LogEntryApplier<'_> {
         let Some(of) = of.filter(|of| !of.is_empty()) else {
             return Err(Refusal::volume(volume, "its replicas have changed since; take the snapshot again"));
         };
-        let snapshot = Snapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
+        let snapshot = VolumeSnapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
         let size = volume.size;
         let created = self.create_copy(&of, &name, size, Some(snapshot))?;
         self.event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
@@ -94,7 +94,7 @@ impl LogEntryApplier<'_> {
         if created.is_empty() || !created.iter().all(sound) {
             return Err(Refusal::volume(volume, "none of its copies was created in time; take the snapshot again"));
         }
-        let (finished, name) = (Snapshot { whole: true, ..snapshot.clone() }, volume.name.clone());
+        let (finished, name) = (VolumeSnapshot { whole: true, ..snapshot.clone() }, volume.name.clone());
         let volume = self.volume_mut(id)?;
         volume.snapshot = Some(finished);
         let version = volume.remove_replicas(|id| !created.contains(&id));
@@ -182,7 +182,7 @@ impl LogEntryApplier<'_> {
         of: &[(ReplicaId, PoolId)],
         name: &str,
         size: u64,
-        snapshot: Option<Snapshot>,
+        snapshot: Option<VolumeSnapshot>,
     ) -> Result<VolumeId, Refusal> {
         if self.state.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::full("volumes, snapshots included", VOLUMES_MAX));

@@ -18,7 +18,7 @@ use crate::{
     text_sanitizing::size as sized,
     validation::{check_name, check_size},
     vm::VmOwnershipPhase,
-    volume::{Replica, Snapshot, Volume},
+    volume::{Replica, Volume, VolumeSnapshot},
 };
 
 impl LogEntryApplier<'_> {
@@ -67,7 +67,7 @@ impl LogEntryApplier<'_> {
         name: &str,
         size: u64,
         replicas: BTreeMap<ReplicaId, Replica>,
-        snapshot: Option<Snapshot>,
+        snapshot: Option<VolumeSnapshot>,
     ) -> VolumeId {
         let id = self.state.last_volume.next();
         self.state.last_volume = id;

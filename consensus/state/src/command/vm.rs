@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use crate::{
-    failover_history::{HaRestartTiming, OutageBreakdown},
+    failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
         FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
         VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
@@ -15,8 +15,8 @@ use crate::{
     limits::CPU_MAX_LEGACY,
     operation::{MigrationOptions, MigrationReport, VolumeMigratingWithVm},
     vm::{
-        AffinityRules, DesiredState, DiskRole, HotpluggableDevice, LockstepPolicy, Nic, Protection, StopCause,
-        VmSpecChange,
+        AffinityRules, DesiredVmState, DiskRole, HotpluggableDevice, LockstepPolicy, Nic, Protection, VmSpecChange,
+        VmStopCause,
     },
 };
 
@@ -28,7 +28,7 @@ pub enum VmCommand {
         /// The VM.
         vm: VmId,
         /// The state that the user wants.
-        desired: DesiredState,
+        desired: DesiredVmState,
         /// The new home, if it is to change.
         home: Option<NodeId>,
     },
@@ -69,7 +69,7 @@ pub enum VmCommand {
         /// The owning incarnation, or a later one of the same node (the guest is gone with the earlier one).
         incarnation: Incarnation,
         /// The reason why it stops.
-        cause: StopCause,
+        cause: VmStopCause,
     },
     /// Migrate a VM once the volumes in `along` are on the target and both nodes have fewer than
     /// [`crate::limits::MIGRATIONS_PER_NODE_MAX`] active migrations: live, or only its home if it is stopped. The
@@ -261,8 +261,8 @@ pub enum VmCommand {
         /// The term in which the leader waited for the lease to expire. The leader fills this in itself.
         term: u64,
         /// The time that passed until then, for display.
-        #[serde(default, skip_serializing_if = "HaRestartTiming::is_unknown")]
-        silence: HaRestartTiming,
+        #[serde(default, skip_serializing_if = "MeasuredHaRestartDelays::is_unknown")]
+        silence: MeasuredHaRestartDelays,
     },
     /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
     Place {

@@ -27,7 +27,7 @@ pub enum VolumeCommand {
         label: String,
         /// Replicas that are up to date at this moment.
         sources: BTreeSet<ReplicaId>,
-        /// The time: see [`crate::volume::Snapshot::moment`].
+        /// The time: see [`crate::volume::VolumeSnapshot::moment`].
         moment: UnixMs,
     },
     /// The node that took a snapshot confirms the copies created before writes resumed; the others are dropped.

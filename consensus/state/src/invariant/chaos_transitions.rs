@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use super::{CheckResult, Transition, require};
+use super::{CheckResult, ClusterStateTransition, require};
 use crate::{
     chaos::{ALLOWED_MS_MAX, CLOCK_SKEW_MS, ChaosState, FAULT_MS, FaultInjectionPermission, FaultKind},
     command::{ChaosCommand, Command, Proposal},
@@ -10,7 +10,9 @@ use crate::{
 };
 
 /// Checks that faults are permitted beforehand, and one at a time.
-pub(super) fn check_chaos(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
+pub(super) fn check_chaos(
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> CheckResult {
     let (was, is) = (&before.chaos, &after.chaos);
     if was == is {
         return Ok(());

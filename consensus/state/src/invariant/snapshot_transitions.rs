@@ -2,14 +2,14 @@
 
 use alloc::{format, string::String};
 
-use super::{CheckResult, Transition, require, volumes::describe_volume};
+use super::{CheckResult, ClusterStateTransition, require, volumes::describe_volume};
 use crate::{
     command::{Command, VolumeCommand, VolumeRollback},
     id::ReplicaId,
-    volume::{Replica, Snapshot, Volume},
+    volume::{Replica, Volume, VolumeSnapshot},
 };
 
-impl Transition<'_> {
+impl ClusterStateTransition<'_> {
     /// The rollback of this volume, if the proposal has one. It replaces all content-related fields together.
     pub(super) fn rollback_of(&self, old: &Volume) -> Option<VolumeRollback> {
         let Command::RollBack { volumes } = &self.proposal.command else { return None };
@@ -47,7 +47,7 @@ impl Transition<'_> {
     /// A snapshot keeps its point in time, and is finished once.
     pub(super) fn check_snapshot(&self, old: &Volume, new: &Volume) -> CheckResult {
         let what = || describe_change(old, new);
-        let kept = old.snapshot.clone().map(|snapshot| Snapshot { whole: true, ..snapshot });
+        let kept = old.snapshot.clone().map(|snapshot| VolumeSnapshot { whole: true, ..snapshot });
         let same = old.snapshot == new.snapshot || (self.finishes_snapshot(old) && new.snapshot == kept);
         require(same, "a snapshot never changes, except that its creator finishes it", what)
     }

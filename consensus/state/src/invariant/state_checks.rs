@@ -12,8 +12,9 @@ use crate::{
     },
     operation::{Operation, OperationKind},
     vm::{
-        PairRole, StopCause, Vm,
+        PairRole, Vm,
         VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+        VmStopCause,
     },
 };
 
@@ -145,7 +146,7 @@ impl ClusterState {
         let waits = vm.next.is_some() || vm.reboot.is_some();
         require(!waits || vm.phase.owner().is_some(), "only a running VM has a pending change or reboot", name)?;
         require(self.nodes.contains_key(&vm.home), "a VM's home is a member", name)?;
-        let new = vm.phase == Stopped { cause: StopCause::New };
+        let new = vm.phase == Stopped { cause: VmStopCause::New };
         require(new == (vm.generation == Generation(0)), "a VM is at generation 0 exactly if it never ran", name)?;
 
         let Some(owner) = vm.phase.owner() else { return Ok(()) };

@@ -6,7 +6,7 @@ use alloc::{
 };
 
 use super::{
-    CheckResult, InvariantViolation, Transition, chaos_transitions::check_chaos, require,
+    CheckResult, ClusterStateTransition, InvariantViolation, chaos_transitions::check_chaos, require,
     volume_transitions::check_disks,
 };
 use crate::{
@@ -16,9 +16,9 @@ use crate::{
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
     vm::{
-        DesiredState, LockstepPair, PendingTakeover, StopCause, Vm,
+        DesiredVmState, LockstepPair, PendingTakeover, Vm,
         VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
-        VmSpec,
+        VmSpec, VmStopCause,
     },
 };
 
@@ -45,7 +45,7 @@ pub fn check(
     if let Outcome::Refused(refusal) = outcome {
         return require(same_except_outcomes(before, after), "a refusal changes nothing", || refusal.to_string());
     }
-    let transition = Transition { before, after, proposal };
+    let transition = ClusterStateTransition { before, after, proposal };
     check_nodes(transition)?;
     check_vms(transition)?;
     check_failovers(transition)?;
@@ -94,7 +94,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         && (volumes, last_volume, last_replica) == (&after.volumes, &after.last_volume, &after.last_replica)
 }
 
-fn check_nodes(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
+fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>) -> CheckResult {
     require(before.cluster.is_none() || before.cluster == after.cluster, "a cluster keeps its identity", || {
         format!("{:?} became {:?}", before.cluster, after.cluster)
     })?;
@@ -138,15 +138,15 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Check
     require(kept && after.is_removed(old.id), "a node that was removed is remembered", || old.name.clone())
 }
 
-fn check_vms(transition: Transition<'_>) -> CheckResult {
-    let Transition { before, after, proposal } = transition;
+fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
+    let ClusterStateTransition { before, after, proposal } = transition;
     require(after.last_vm >= before.last_vm, "the last VM ID never decreases", || after.last_vm.to_string())?;
     for (id, old) in &before.vms {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
             let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) if vm == id);
-            let idle = matches!(old.phase, Stopped { .. }) && old.desired != DesiredState::Running;
+            let idle = matches!(old.phase, Stopped { .. }) && old.desired != DesiredVmState::Running;
             require(requested && idle, "a VM is deleted only on request and when stopped", || old.spec.name.clone())?;
         }
     }
@@ -158,7 +158,7 @@ fn check_vms(transition: Transition<'_>) -> CheckResult {
 }
 
 /// Checks the change of a VM: what runs, who may run it, and where its home is.
-fn check_vm(old: &Vm, new: &Vm, transition: Transition<'_>) -> CheckResult {
+fn check_vm(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> CheckResult {
     check_spec(old, new, transition.proposal)?;
     let rights = (old.phase.owner(), active_secondary(old)) != (new.phase.owner(), active_secondary(new));
     let expected = if rights { old.generation.next() } else { old.generation };
@@ -177,7 +177,7 @@ fn describe(old: &Vm, new: &Vm) -> String {
 fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let disks = matches!(proposal.command, Command::Volume(VolumeCommand::AttachVolume { vm, .. }) | Command::Volume(VolumeCommand::DetachVolume { vm, .. }) if vm == old.id)
         && matches!(old.phase, Stopped { .. })
-        && old.desired != DesiredState::Running;
+        && old.desired != DesiredVmState::Running;
     // Changes that waited for the end of a run take effect with it.
     let claimed = matches!(proposal.command, Command::Vm(VmCommand::Claim { vm, .. }) if vm == old.id);
     let over = claimed || new.phase.owner().is_none();
@@ -199,7 +199,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
                 let is_followed = new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.protects);
                 owner.node == proposal.by && is_followed
             }
-            Stopped { .. } => old.desired != DesiredState::Running,
+            Stopped { .. } => old.desired != DesiredVmState::Running,
             Moving { .. } | Arriving { .. } => false,
         };
     let plugged = || VmSpec { disks: disks.clone(), nics: nics.clone(), ports: ports.clone(), ..old.spec.clone() };
@@ -211,12 +211,12 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
 }
 
 /// Checks that ownership changes only by an entry that names the generation, and only as the state diagram allows.
-fn check_phase(old: &Vm, new: &Vm, transition: Transition<'_>) -> CheckResult {
+fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> CheckResult {
     if old.phase == new.phase {
         return Ok(());
     }
     let details = || describe(old, new);
-    let Transition { after, proposal, .. } = transition;
+    let ClusterStateTransition { after, proposal, .. } = transition;
     let begun = is_migration_start(old, new, transition);
     let compared = proposal.command.expected_generation() == Some((old.id, old.generation)) || begun;
     require(compared, "who may run a VM changes only by an entry that names its generation", details)?;
@@ -228,7 +228,11 @@ fn check_phase(old: &Vm, new: &Vm, transition: Transition<'_>) -> CheckResult {
     require(own, "a node takes a VM only for itself or as a successor, in its current incarnation", details)
 }
 
-fn check_home(old: &Vm, new: &Vm, Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
+fn check_home(
+    old: &Vm,
+    new: &Vm,
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> CheckResult {
     if old.home == new.home {
         return Ok(());
     }
@@ -292,19 +296,19 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
         (Arriving { from, .. }, Running { owner }, VmCommand::TakeBack { .. }) => owner == from,
         (
             Running { .. } | Moving { .. } | Arriving { .. },
-            Stopped { cause: StopCause::HostLost(_) },
+            Stopped { cause: VmStopCause::HostLost(_) },
             VmCommand::ReleaseLost { .. },
-        ) => new.desired != DesiredState::Running,
+        ) => new.desired != DesiredVmState::Running,
         // Only if the owner committed to a lease.
         (
             Running { owner } | Moving { from: owner, .. } | Arriving { to: owner, .. },
-            Stopped { cause: StopCause::HostLost(_) },
+            Stopped { cause: VmStopCause::HostLost(_) },
             VmCommand::Restart { .. },
         ) => {
             old.leased
                 && active_secondary(old).is_none()
                 && new.home != owner.node
-                && new.desired == DesiredState::Running
+                && new.desired == DesiredVmState::Running
         }
         // Only from a protected pair, and only by its secondary.
         (Running { .. }, Running { owner }, VmCommand::TakeOver { .. }) => {
@@ -362,7 +366,11 @@ fn active_secondary(vm: &Vm) -> Option<Owner> {
 }
 
 /// The allowed changes of a pair (safety rules 8 and 10).
-fn check_pair(old: &Vm, new: &Vm, Transition { after, proposal, .. }: Transition<'_>) -> CheckResult {
+fn check_pair(
+    old: &Vm,
+    new: &Vm,
+    ClusterStateTransition { after, proposal, .. }: ClusterStateTransition<'_>,
+) -> CheckResult {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.pair, new.pair);
     let by = proposal.by;
     let by_owner = new.phase.owner().is_some_and(|owner| owner.node == by && after.is_current(owner));
@@ -402,7 +410,11 @@ fn check_pair(old: &Vm, new: &Vm, Transition { after, proposal, .. }: Transition
 
 /// A migration starts: the one just requested, or a queued one that was accepted for this VM, these nodes and this
 /// generation.
-fn is_migration_start(old: &Vm, new: &Vm, Transition { before, proposal, .. }: Transition<'_>) -> bool {
+fn is_migration_start(
+    old: &Vm,
+    new: &Vm,
+    ClusterStateTransition { before, proposal, .. }: ClusterStateTransition<'_>,
+) -> bool {
     let (Running { owner }, Moving { op, from, to }) = (&old.phase, &new.phase) else {
         return false;
     };
@@ -429,7 +441,7 @@ fn is_handed_back(old: &Vm, new: &Vm) -> bool {
 }
 
 /// Only the VM's current owner can update the failover history.
-fn check_failovers(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
+fn check_failovers(ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>) -> CheckResult {
     let (old, new) = (&before.failovers, &after.failovers);
     let owns = |vm: &VmId| before.vms.get(vm).and_then(|vm| vm.phase.owner()).is_some_and(|it| it.node == proposal.by);
     let reported = matches!(&proposal.command, Command::Vm(VmCommand::Survived { vm, .. }) if owns(vm));
@@ -438,8 +450,8 @@ fn check_failovers(Transition { before, after, proposal }: Transition<'_>) -> Ch
     require(same || reported, rule, || format!("{old:?} became {new:?}"))
 }
 
-fn check_operations(transition: Transition<'_>) -> CheckResult {
-    let Transition { before, after, proposal } = transition;
+fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
+    let ClusterStateTransition { before, after, proposal } = transition;
     for (id, old) in &before.operations {
         match after.operations.get(id) {
             Some(new) => {
@@ -470,7 +482,11 @@ fn check_operations(transition: Transition<'_>) -> CheckResult {
 
 /// The kind of an operation after this transition. A queued migration's generation may follow that of its VM when a
 /// pair changes it.
-fn expected_kind(old: &Operation, new: &Operation, Transition { before, after, .. }: Transition<'_>) -> OperationKind {
+fn expected_kind(
+    old: &Operation,
+    new: &Operation,
+    ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>,
+) -> OperationKind {
     let mut kind = old.kind.clone();
     if let OperationKind::Migrate { vm, generation, .. } = &mut kind
         && let (Some(was), Some(is)) = (before.vms.get(vm), after.vms.get(vm))
@@ -496,7 +512,7 @@ fn only_adds_downtime(old: &Operation, new: &Operation) -> bool {
     expected == *new
 }
 
-fn check_events(Transition { before, after, .. }: Transition<'_>) -> CheckResult {
+fn check_events(ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>) -> CheckResult {
     require(after.last_event >= before.last_event, "the number of the last event never decreases", || {
         format!("{} became {}", before.last_event, after.last_event)
     })?;

@@ -2,18 +2,20 @@
 
 use alloc::{collections::BTreeSet, string::ToString};
 
-use super::{CheckResult, Transition, require, snapshot_transitions::describe_change, volumes::describe_volume};
+use super::{
+    CheckResult, ClusterStateTransition, require, snapshot_transitions::describe_change, volumes::describe_volume,
+};
 use crate::{
     command::{Command, VmCommand, VolumeCommand},
     feature_level::{LOCKSTEP_GROW_SINCE, LOCKSTEP_HOTPLUG_SINCE},
     id::{OpId, Owner, ReplicaId},
     operation::{Operation, OperationKind, VolumeMigratingWithVm},
-    vm::{DesiredState, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, Vm, VmOwnershipPhase},
     volume::{Replica, StorageMigration, Volume, VolumeHold, VolumeHoldPurpose},
 };
 
-pub(super) fn check_disks(transition: Transition<'_>) -> CheckResult {
-    let Transition { before, after, proposal } = transition;
+pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult {
+    let ClusterStateTransition { before, after, proposal } = transition;
     transition.check_pools()?;
     let minted = (before.last_volume, before.last_replica) <= (after.last_volume, after.last_replica)
         && before.last_replica <= after.last_replica;
@@ -38,7 +40,7 @@ pub(super) fn check_disks(transition: Transition<'_>) -> CheckResult {
     Ok(())
 }
 
-impl Transition<'_> {
+impl ClusterStateTransition<'_> {
     fn check_pools(&self) -> CheckResult {
         let Self { before, after, proposal } = self;
         let rule = "the last pool ID never decreases";
@@ -137,7 +139,7 @@ impl Transition<'_> {
             let rule = "a node holds a volume only for itself, in its current incarnation";
             require(requested && named && own, rule, what)?;
             let is_stopped =
-                |vm: &Vm| matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired != DesiredState::Running;
+                |vm: &Vm| matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired != DesiredVmState::Running;
             let user = new.user.and_then(|vm| self.after.vms.get(&vm));
             require(user.is_none_or(is_stopped), "nobody holds a volume whose VM should run", what)?;
             let free = old.holder.is_none_or(|was| !self.before.is_current(was.owner) || was.purpose.is_preemptible());

@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
-use super::Scheduler;
+use super::VmScheduler;
 use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 
 /// The nodes that could be a VM's secondary, according to the cluster state: those with all of its volumes first, then
@@ -10,7 +10,7 @@ use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 #[must_use]
 pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Node> {
     let owner = vm.phase.owner().map(|owner| owner.node);
-    let scheduler = Scheduler::new(state, BTreeSet::new());
+    let scheduler = VmScheduler::new(state, BTreeSet::new());
     let others =
         state.hosts().filter(|node| Some(node.id) != owner && !vm.has_copy_on(node.id) && node.drain.is_none());
     let mut others: Vec<&Node> = others.filter(|node| node.incarnation != Incarnation::default()).collect();

@@ -41,7 +41,8 @@ fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     for number in 0..OUTCOMES_MAX {
         // Applied directly: checking the invariants at each step would be too slow.
         let id = op_id(1_000_000 + number as u64);
-        let chatter = crate::Proposal { user: None, id, by: N2, at: NOON, command: set_desired(DesiredState::Running) };
+        let chatter =
+            crate::Proposal { user: None, id, by: N2, at: NOON, command: set_desired(DesiredVmState::Running) };
         cluster.state.apply(1, &chatter);
     }
     assert_eq!(cluster.state.outcomes.len(), OUTCOMES_MAX);
@@ -70,7 +71,7 @@ fn event_numbers_continue_after_eviction() {
     let mut cluster = ClusterStateFixture::with_web();
     for number in 0..EVENTS_MAX + 10 {
         let force = number % 2 == 0;
-        cluster.accept(N1, set_desired(DesiredState::Stopped { force }));
+        cluster.accept(N1, set_desired(DesiredVmState::Stopped { force }));
     }
     assert_eq!(cluster.state.events.len(), EVENTS_MAX);
     let (oldest, newest) = (&cluster.state.events[0], cluster.state.events.back().expect("many"));
@@ -114,11 +115,11 @@ fn vm_limit_is_enforced() {
     for number in 0..VMS_MAX {
         // Without a NIC, whose address would be compared with those of all other VMs.
         let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
-        let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+        let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let applied = cluster.state.apply(1, &proposal);
         assert!(matches!(applied.outcome, Outcome::Created(_)), "{:?}", applied.outcome);
     }
-    assert!(matches!(cluster.refuse(N1, create("late", N1, DesiredState::Running)), Refusal::Full { .. }));
+    assert!(matches!(cluster.refuse(N1, create("late", N1, DesiredVmState::Running)), Refusal::Full { .. }));
     cluster.state.check().expect("sound");
 }
 
@@ -160,8 +161,8 @@ fn text_from_peers_is_truncated() {
     let Some(OperationResult::Failed { reason }) = cluster.result(op) else { panic!("failed") };
     assert!(reason.len() <= TEXT_MAX && !reason.contains('\n'));
 
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("x".repeat(10_000))));
-    assert_eq!(cluster.web_state().1, stopped(StopCause::QemuEnded("x".repeat(TEXT_MAX))));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::QemuEnded("x".repeat(10_000))));
+    assert_eq!(cluster.web_state().1, stopped(VmStopCause::QemuEnded("x".repeat(TEXT_MAX))));
     assert!(cluster.state.events.iter().all(|event| event.text.len() <= TEXT_MAX));
 
     let facts = HostInfo {
@@ -184,7 +185,7 @@ fn refusals_truncate_overlong_input() {
     let mut cluster = ClusterStateFixture::three_nodes();
     let long = "a".repeat(100_000);
     let commands = [
-        create(&long, N1, DesiredState::Running),
+        create(&long, N1, DesiredVmState::Running),
         Command::AddToken { secret_hash: [9; 32], node_name: long.clone(), expires: NOON + 9, witness: false },
         Command::Join { secret_hash: bytes(N2), name: long, address: address(N2), key: [9; 32] },
     ];

@@ -16,7 +16,10 @@ fn two_disks_of_a_vm_never_share_a_serial_number() {
     cluster.accept(N1, set(LOGS, "volume-1"));
     let expect = cluster.state.volumes[&LOGS].generation;
     let attach = Command::from(VolumeCommand::AttachVolume { vm: WEB, volume: LOGS, expect, boot: false });
-    let change = VmSpecChange { disks: Some(vec![Disk::data(DATA), Disk::data(LOGS)]), ..VmSpecChange::default() };
+    let change = VmSpecChange {
+        disks: Some(vec![AttachedDisk::data(DATA), AttachedDisk::data(LOGS)]),
+        ..VmSpecChange::default()
+    };
     for command in [attach.clone(), VmCommand::ChangeVm { vm: WEB, change }.into()] {
         cluster.refuse_with(N1, command, "share the serial number volume-1");
     }

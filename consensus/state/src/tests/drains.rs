@@ -90,7 +90,7 @@ fn drain_ignores_exempt_and_stopped_vms() {
     let (mut cluster, op) = draining(DrainSpec::default());
     cluster.accept(N2, set_desired(STOP));
     assert_eq!(cluster.result(op), None, "it still runs");
-    cluster.accept(N1, release(1, SECOND_RUN, StopCause::Operator));
+    cluster.accept(N1, release(1, SECOND_RUN, VmStopCause::Operator));
     assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
 
     let too_many = (1..200).map(VmId).collect();

@@ -68,7 +68,7 @@ fn graceful_handover_is_not_a_failover() {
 fn second_start_attempt_completes_the_failover() {
     let mut cluster = restarted();
     cluster.accept(N2, claim(2, SECOND_RUN));
-    cluster.accept(N2, release(3, SECOND_RUN, StopCause::StartFailed("no memory".into())));
+    cluster.accept(N2, release(3, SECOND_RUN, VmStopCause::StartFailed("no memory".into())));
     cluster.accept(N2, claim(4, SECOND_RUN));
     cluster.accept(N2, survived(outage_parts()));
 }
@@ -77,8 +77,8 @@ fn second_start_attempt_completes_the_failover() {
 #[test]
 fn an_outage_that_ended_in_another_way_does_not_count() {
     let ends: [fn(&mut ClusterStateFixture); 4] = [
-        |cluster| drop(cluster.accept(N3, set_desired(DesiredState::Stopped { force: true }))),
-        |cluster| drop(cluster.accept(N2, release(3, SECOND_RUN, StopCause::QemuEnded("signal 9".into())))),
+        |cluster| drop(cluster.accept(N3, set_desired(DesiredVmState::Stopped { force: true }))),
+        |cluster| drop(cluster.accept(N2, release(3, SECOND_RUN, VmStopCause::QemuEnded("signal 9".into())))),
         |cluster| {
             cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
             cluster.accept(N2, claim(3, THIRD_RUN));

@@ -32,7 +32,7 @@ pub(super) const GIB: u64 = 1 << 30;
 pub(super) const FIRST_RUN: Incarnation = Incarnation(1);
 pub(super) const SECOND_RUN: Incarnation = Incarnation(2);
 pub(super) const THIRD_RUN: Incarnation = Incarnation(3);
-pub(super) const STOP: DesiredState = DesiredState::Stopped { force: false };
+pub(super) const STOP: DesiredVmState = DesiredVmState::Stopped { force: false };
 /// The time at which each test begins.
 pub(super) const NOON: UnixMs = 1_800_000_000_000;
 
@@ -71,7 +71,7 @@ impl ClusterStateFixture {
     /// Three nodes and the VM `web`, wanted running on n1, never started yet.
     pub(super) fn with_web() -> Self {
         let mut cluster = Self::three_nodes();
-        cluster.accept(N1, create("web", N1, DesiredState::Running));
+        cluster.accept(N1, create("web", N1, DesiredVmState::Running));
         cluster
     }
 
@@ -117,7 +117,7 @@ impl ClusterStateFixture {
     /// The same, and the stopped VM `web` has it. The volume is at generation 1.
     pub(super) fn with_web_on_data() -> Self {
         let mut cluster = Self::with_data();
-        let spec = VmSpec { disks: vec![Disk::data(DATA)], ..spec("web") };
+        let spec = VmSpec { disks: vec![AttachedDisk::data(DATA)], ..spec("web") };
         cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: STOP });
         cluster
     }
@@ -125,7 +125,7 @@ impl ClusterStateFixture {
     /// The same, and `web` runs on n1. The volume is at generation 2.
     pub(super) fn with_web_writing() -> Self {
         let mut cluster = Self::with_web_on_data();
-        cluster.accept(N1, set_desired(DesiredState::Running));
+        cluster.accept(N1, set_desired(DesiredVmState::Running));
         cluster.accept(N1, claim(0, FIRST_RUN));
         cluster
     }
@@ -209,7 +209,7 @@ impl ClusterStateFixture {
 
     /// Creates a VM that runs on `home` at generation 1.
     pub(super) fn run_vm(&mut self, spec: VmSpec, home: NodeId) -> VmId {
-        let create = Command::CreateVm { spec, home, desired: DesiredState::Running };
+        let create = Command::CreateVm { spec, home, desired: DesiredVmState::Running };
         let Outcome::Created(vm) = self.accept(N1, create) else { panic!("it created no VM") };
         let incarnation = self.state.nodes[&home].incarnation;
         self.accept(home, VmCommand::Claim { vm, expect: Generation(0), incarnation });
@@ -232,9 +232,9 @@ impl ClusterStateFixture {
     }
 
     /// Stops `web`, which runs on n1 at generation 1.
-    pub(super) fn stop_web(&mut self, desired: DesiredState) {
+    pub(super) fn stop_web(&mut self, desired: DesiredVmState) {
         self.accept(N1, set_desired(desired));
-        self.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+        self.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     }
 
     /// Restarts all three daemons with a version that supports `level`.
@@ -333,7 +333,7 @@ pub(super) fn running(owner: Owner) -> VmOwnershipPhase {
     VmOwnershipPhase::Running { owner }
 }
 
-pub(super) fn stopped(cause: StopCause) -> VmOwnershipPhase {
+pub(super) fn stopped(cause: VmStopCause) -> VmOwnershipPhase {
     VmOwnershipPhase::Stopped { cause }
 }
 
@@ -410,18 +410,18 @@ pub(super) fn start_upgraded(node: NodeId, after: Incarnation) -> Command {
 }
 
 pub(super) fn start_on(home: NodeId) -> Command {
-    VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(home) }.into()
+    VmCommand::SetDesired { vm: WEB, desired: DesiredVmState::Running, home: Some(home) }.into()
 }
 
 pub(super) fn change_web(change: VmSpecChange) -> Command {
     VmCommand::ChangeVm { vm: WEB, change }.into()
 }
 
-pub(super) fn create(name: &str, home: NodeId, desired: DesiredState) -> Command {
+pub(super) fn create(name: &str, home: NodeId, desired: DesiredVmState) -> Command {
     Command::CreateVm { spec: spec(name), home, desired }
 }
 
-pub(super) fn set_desired(desired: DesiredState) -> Command {
+pub(super) fn set_desired(desired: DesiredVmState) -> Command {
     VmCommand::SetDesired { vm: WEB, desired, home: None }.into()
 }
 
@@ -429,7 +429,7 @@ pub(super) fn claim(expect: u64, incarnation: Incarnation) -> Command {
     VmCommand::Claim { vm: WEB, expect: Generation(expect), incarnation }.into()
 }
 
-pub(super) fn release(expect: u64, incarnation: Incarnation, cause: StopCause) -> Command {
+pub(super) fn release(expect: u64, incarnation: Incarnation, cause: VmStopCause) -> Command {
     VmCommand::Release { vm: WEB, expect: Generation(expect), incarnation, cause }.into()
 }
 

@@ -9,17 +9,17 @@ use strum::VariantNames as _;
 use super::*;
 use crate::{
     access::{AccessControl, User},
-    availability_events::AvailabilityChange,
     chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
-    failover_history::{CompletedFailover, FailoverHistory, FailoverKind, HaRestartTiming, PendingFailover},
+    failover_history::{CompletedFailover, FailoverHistory, FailoverKind, MeasuredHaRestartDelays, PendingFailover},
     ha_settings::HaSettings,
     limits::*,
-    node::{Drain, JoinTokenRecord, Node, RemovedNode},
+    node::{JoinTokenRecord, Node, NodeDrain, RemovedNode},
     operation::OperationKind,
-    smbios_uuid::MachineUuid,
+    outage_event_dedup::NodeOrQuorumChange,
+    smbios_uuid::SmbiosUuid,
     vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, PendingTakeover},
-    volume::{Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, VolumeHold},
+    volume::{Pool, Replica, StorageMigration, VerifiedReplicaCopy, VolumeHold, VolumeSnapshot},
 };
 
 /// One proposal per kind of command, in the order of the golden file.
@@ -32,11 +32,11 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         token(N2, NOON + 1),
         join(N2),
         start_incarnation(N1, FIRST_RUN),
-        create("web", N1, DesiredState::Running),
-        Command::Vm(VmCommand::SetDesired { vm, desired: DesiredState::Stopped { force: true }, home: Some(N2) }),
+        create("web", N1, DesiredVmState::Running),
+        Command::Vm(VmCommand::SetDesired { vm, desired: DesiredVmState::Stopped { force: true }, home: Some(N2) }),
         Command::Vm(VmCommand::DeleteVm { vm }),
         claim(6, Incarnation(3)),
-        release(7, Incarnation(3), StopCause::QemuEnded("signal 9".to_string())),
+        release(7, Incarnation(3), VmStopCause::QemuEnded("signal 9".to_string())),
         migrate_with_data(7, R1, 3),
         switchover(op, 7, Incarnation(4)),
         arrived(op, 8),
@@ -73,7 +73,8 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         end_pair(op, 10),
         protect(Protection::Restart),
         leased(9, Incarnation(3)),
-        VmCommand::Restart { vm, expect: Generation(9), to: N2, term: 4, silence: HaRestartTiming::default() }.into(),
+        VmCommand::Restart { vm, expect: Generation(9), to: N2, term: 4, silence: MeasuredHaRestartDelays::default() }
+            .into(),
         VmCommand::Place { vm, placement: placement() }.into(),
         Command::SetHealing { healing: HaSettings { paused_until: NOON, despite_storm_until: 0 } },
         Command::LabelNode { node: N2, labels: ["rack1".to_string()].into() },
@@ -108,9 +109,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
         VolumeCommand::SetSerial { volume, serial: "volume-7".into() }.into(),
         Command::RewindVolumes { replicas: vec![(DATA, Generation(4), R2)] },
-        Command::Observed { what: AvailabilityChange::Down(N2) },
-        Command::Observed { what: AvailabilityChange::Up(N2) },
-        Command::Observed { what: AvailabilityChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
+        Command::Observed { what: NodeOrQuorumChange::Down(N2) },
+        Command::Observed { what: NodeOrQuorumChange::Up(N2) },
+        Command::Observed { what: NodeOrQuorumChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
         change_web(VmSpecChange {
             placement: Some(placement().into()),
             protection: Some(Protection::Restart),
@@ -172,7 +173,7 @@ fn sample_state() -> ClusterState {
     cluster.accept(N2, arrived(op, 2));
     cluster.accept(N1, token(NodeId(4), NOON + 1_000));
 
-    cluster.accept(N1, create("new", N1, DesiredState::Running));
+    cluster.accept(N1, create("new", N1, DesiredVmState::Running));
     for (name, switched) in [("moving", false), ("arriving", true)] {
         let vm = cluster.run_vm(spec(name), N1);
         let op = cluster.begin(N2, migrate_vm(vm, 1, N3, migration_options(50)));
@@ -181,7 +182,7 @@ fn sample_state() -> ClusterState {
         }
     }
     let vm = cluster.run_vm(spec("broken"), N1);
-    let cause = StopCause::StartFailed("no kernel".to_string());
+    let cause = VmStopCause::StartFailed("no kernel".to_string());
     cluster.accept(N1, VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause });
 
     cluster.admit(NodeId(5));
@@ -218,8 +219,11 @@ fn add_volumes(cluster: &mut ClusterStateFixture) {
     cluster.accept(N2, VolumeCommand::ReplicaFailed { volume: held, replica, reason: "its disk is full".to_string() });
 
     let (used, variables) = (cluster.add_volume("used", &[P1]), cluster.add_volume("variables", &[P1]));
-    let spec =
-        VmSpec { disks: vec![Disk::data(used), Disk::firmware(variables)], kernel: String::new(), ..spec("disks") };
+    let spec = VmSpec {
+        disks: vec![AttachedDisk::data(used), AttachedDisk::firmware(variables)],
+        kernel: String::new(),
+        ..spec("disks")
+    };
     let spec = VmSpec { initrd: String::new(), append: String::new(), ..spec };
     cluster.run_vm(spec, N1);
     for stage in 0..3 {
@@ -318,7 +322,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         without: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
         over: None,
     };
-    let drain = Some(Drain { op: op_id(1), since: u64::MAX, wish });
+    let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, wish });
     let name = "n".repeat(NAME_MAX);
     let node = Node { name, facts, labels: words(AFFINITY_ENTRIES_MAX), drain, ..state.nodes[&N1].clone() };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
@@ -333,8 +337,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         nics: vec![nic; NICS_MAX],
         machine: "m".repeat(MACHINE_MAX),
         cpu: "c".repeat(CPU_MAX),
-        disks: vec![Disk::data(VolumeId(u64::MAX)); DISKS_MAX],
-        uuid: Some(MachineUuid::from_proposal(OpId([0xff; 16]))),
+        disks: vec![AttachedDisk::data(VolumeId(u64::MAX)); DISKS_MAX],
+        uuid: Some(SmbiosUuid::from_proposal(OpId([0xff; 16]))),
         watchdog: GuestWatchdogAction::Restart,
         priority: VmPlacementPriority::High,
         screen: true,
@@ -342,7 +346,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         windows: true,
         ..spec("web")
     };
-    let phase = stopped(StopCause::QemuEnded(text()));
+    let phase = stopped(VmStopCause::QemuEnded(text()));
     let secondary = Owner { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX) };
     let pair = Some(LockstepPair { op: op_id(1), secondary, protects: true, since: u64::MAX });
     let vms = |first: u64| (first..first + AFFINITY_ENTRIES_MAX as u64).map(VmId).collect();
@@ -361,7 +365,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         .into_iter()
         .for_each(|(at_risk, at)| vm.exposure.update(at_risk, at));
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())));
-    let silence = HaRestartTiming { noticed_ms: u32::MAX, decided_ms: u32::MAX };
+    let silence = MeasuredHaRestartDelays { noticed_ms: u32::MAX, decided_ms: u32::MAX };
     let outage = PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
     let (vm, from, to) = ("v".repeat(NAME_MAX), NodeId(u64::MAX), NodeId(u64::MAX));
     let last = Some(CompletedFailover { vm, from, to, at: u64::MAX, parts: outage_parts() });
@@ -426,15 +430,20 @@ fn largest_possible_state_fits_in_a_snapshot() {
         version: u64::MAX,
         authority: ReplicaId(u64::MAX),
         created: u64::MAX,
-        moving: Some(StorageMigration { op: op_id(1), from, to, kept: Some(VerifiedCopy { since: u64::MAX, report }) }),
+        moving: Some(StorageMigration {
+            op: op_id(1),
+            from,
+            to,
+            kept: Some(VerifiedReplicaCopy { since: u64::MAX, report }),
+        }),
         incomplete: true,
         serial: Some("s".repeat(20)),
-        rewind: Some(crate::volume::EpochRewind {
+        rewind: Some(crate::volume::ReplicaRewindToEpoch {
             replica: ReplicaId(u64::MAX),
             generation: Generation(u64::MAX),
             ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),
         }),
-        snapshot: Some(Snapshot {
+        snapshot: Some(VolumeSnapshot {
             of: DATA,
             label: "s".repeat(NAME_MAX),
             whole: true,

@@ -2,12 +2,13 @@
 
 use super::*;
 use crate::{
-    failover_history::HaRestartTiming,
+    failover_history::MeasuredHaRestartDelays,
     feature_level::{FAILED_TAKEOVERS_SINCE, MIGRATION_LEASES_SINCE},
 };
 
 pub(super) fn restart(expect: u64, to: NodeId) -> Command {
-    VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: HaRestartTiming::default() }.into()
+    VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: MeasuredHaRestartDelays::default() }
+        .into()
 }
 
 /// Three daemons of this version; web runs on n1 at generation 1 with restart protection.
@@ -31,8 +32,11 @@ fn restart_needs_the_owners_lease_commitment() {
 
     cluster.refuse(N2, restart(1, N1));
     assert_eq!(cluster.accept(N2, restart(1, N2)), Outcome::Owned(Generation(2)));
-    assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::HostLost("n1 stopped responding".to_string()))));
-    assert_eq!((cluster.web().home, cluster.web().desired), (N2, DesiredState::Running));
+    assert_eq!(
+        cluster.web_state(),
+        (Generation(2), stopped(VmStopCause::HostLost("n1 stopped responding".to_string())))
+    );
+    assert_eq!((cluster.web().home, cluster.web().desired), (N2, DesiredVmState::Running));
     assert_eq!(cluster.last_event(), "n1 stopped responding: VM web is started on n2");
     assert!(matches!(cluster.refuse(N1, claim(1, SECOND_RUN)), Refusal::Generation { .. }), "n1 comes back");
     cluster.accept(N2, claim(2, SECOND_RUN));
@@ -131,7 +135,7 @@ fn a_vm_that_nobody_can_take_over_is_started_elsewhere() {
 #[test]
 fn vm_that_fails_to_start_gets_another_home() {
     let mut cluster = restart_requested();
-    let cause = StopCause::StartFailed("no kernel".to_string());
+    let cause = VmStopCause::StartFailed("no kernel".to_string());
     cluster.accept(N1, release(1, SECOND_RUN, cause.clone()));
     assert_eq!(cluster.accept(N2, restart(2, N2)), Outcome::Owned(Generation(2)));
     assert_eq!((cluster.web().home, cluster.web_state()), (N2, (Generation(2), stopped(cause))));
@@ -185,7 +189,7 @@ fn next_incarnation_resumes_the_kept_guest() {
     assert_eq!(cluster.last_event(), "VM web resumes after a restart of the daemon on n1");
     assert!(matches!(cluster.refuse(N1, claim(1, Incarnation(3))), Refusal::Generation { .. }), "never both");
 
-    cluster.accept(N1, release(2, Incarnation(3), StopCause::Operator));
+    cluster.accept(N1, release(2, Incarnation(3), VmStopCause::Operator));
     cluster.accept(N1, restart(Incarnation(3)));
     cluster.refuse_with(N1, resume(3, Incarnation(4)), "its guest has already stopped");
 }

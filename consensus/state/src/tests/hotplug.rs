@@ -10,7 +10,7 @@ const EXTRA_DISK: HotpluggableDevice = HotpluggableDevice::Disk(EXTRA);
 fn fixture() -> ClusterStateFixture {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.add_volume("extra", &[P1]);
-    let spec = VmSpec { disks: [Disk::data(DATA)].into(), ports: Some(Box::default()), ..spec("web") };
+    let spec = VmSpec { disks: [AttachedDisk::data(DATA)].into(), ports: Some(Box::default()), ..spec("web") };
     cluster.run_vm(spec.assign_ports(), N1);
     cluster
 }
@@ -148,7 +148,7 @@ fn any_node_changes_devices_of_a_stopped_vm() {
     assert_eq!((cluster.web().spec.nics.len(), cluster.web().spec.disks.len()), (2, 2));
     let device = HotpluggableDevice::Nic(test_nic(1));
     cluster.accept(N3, VmCommand::Unplug { vm: WEB, expect: Generation(2), incarnation: Incarnation(0), device });
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.refuse(N3, at_2(HotpluggableDevice::Nic(test_nic(1))));
 }
 
@@ -177,7 +177,7 @@ fn nic_keeps_its_port_in_the_pending_spec() {
 fn boot_disk_cannot_be_unplugged() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.add_volume("extra", &[P1]);
-    let disks = [Disk::data(DATA), Disk::data(EXTRA)].into();
+    let disks = [AttachedDisk::data(DATA), AttachedDisk::data(EXTRA)].into();
     let (kernel, initrd, append) = Default::default();
     let spec = VmSpec { disks, kernel, initrd, append, ..spec("web") };
     let spec = VmSpec { ports: Some(Box::default()), ..spec };
@@ -236,7 +236,7 @@ fn iso_needs_a_drive_but_no_port() {
 
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.add_volume("extra", &[P1]);
-    let spec = VmSpec { disks: [Disk::iso(DATA, 0)].into(), screen: true, ..spec("web") };
+    let spec = VmSpec { disks: [AttachedDisk::iso(DATA, 0)].into(), screen: true, ..spec("web") };
     cluster.run_vm(spec, N1);
     for taken_or_missing in [0, 2] {
         cluster.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, taken_or_missing)));
@@ -262,7 +262,7 @@ fn nic_vlans_are_validated_and_need_their_level() {
     cluster.accept(N1, plug(tagged(Some(5), "10-30")));
 
     let nics = cluster.web().spec.nics.clone();
-    let create = Command::CreateVm { spec: cluster.web().spec.clone(), home: N1, desired: DesiredState::Running };
+    let create = Command::CreateVm { spec: cluster.web().spec.clone(), home: N1, desired: DesiredVmState::Running };
     let change = VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { nics: Some(nics), ..VmSpecChange::default() } };
     for command in [create, change.into(), plug(tagged(None, "10"))] {
         assert_eq!(command.level(), crate::feature_level::VLANS_SINCE, "{command:?}");
@@ -271,7 +271,7 @@ fn nic_vlans_are_validated_and_need_their_level() {
 
 #[test]
 fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
-    let disks = Some([Disk::tpm(DATA)].into());
+    let disks = Some([AttachedDisk::tpm(DATA)].into());
     let tpm = change_web(VmSpecChange { disks, ..VmSpecChange::default() });
     assert_eq!(tpm.level(), crate::feature_level::WINDOWS_SINCE);
     let mut cluster = upgraded(ClusterStateFixture::with_data());

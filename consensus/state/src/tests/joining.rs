@@ -6,7 +6,7 @@ use crate::JoinTokenRefusal;
 #[test]
 fn bootstrap_happens_once_and_first() {
     let mut fixture = ClusterStateFixture::empty();
-    let early = fixture.refuse(N1, create("web", N1, DesiredState::Running));
+    let early = fixture.refuse(N1, create("web", N1, DesiredVmState::Running));
     assert_eq!(early, Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()));
 
     assert_eq!(fixture.accept(N1, bootstrap()), Outcome::Joined(N1));
@@ -144,7 +144,7 @@ fn unknown_node_cannot_propose() {
     let no_such = Refusal::NoSuchNode("node-9".to_string());
     assert_eq!(fixture.refuse(unknown, start_incarnation(N1, FIRST_RUN)), no_such);
     assert_eq!(fixture.refuse(unknown, claim(0, FIRST_RUN)), no_such);
-    assert_eq!(fixture.refuse(unknown, set_desired(DesiredState::Running)), no_such);
+    assert_eq!(fixture.refuse(unknown, set_desired(DesiredVmState::Running)), no_such);
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn queued_migration_survives_pairing() {
 fn lockstep_requested_with_data() -> ClusterStateFixture {
     let mut cluster = ClusterStateFixture::with_web_on_data();
     cluster.restart_all_at(LEVEL);
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.accept(N1, claim(0, SECOND_RUN));
     cluster.accept(N3, protect(Protection::Lockstep));
     cluster

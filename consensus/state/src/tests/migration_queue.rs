@@ -91,7 +91,7 @@ fn queued_migration_is_cancelled_immediately() {
 fn owner_change_fails_a_queued_migration() {
     let (mut cluster, vms, ops) = with_queued(1);
     let (vm, op) = (vms[MIGRATIONS_PER_NODE_MAX], ops[MIGRATIONS_PER_NODE_MAX]);
-    let cause = StopCause::QemuEnded("signal 9".into());
+    let cause = VmStopCause::QemuEnded("signal 9".into());
     cluster.accept(N1, VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause });
     assert_failed(&cluster, op, &["before the move began", "signal 9"]);
 }

@@ -60,7 +60,7 @@ fn failed_migration_rolls_back_its_volume() {
         |cluster, op| cluster.accept(N2, Command::Cancel { op }),
         |cluster, _| cluster.accept(N2, set_desired(STOP)),
         |cluster, _| cluster.accept(N1, start_incarnation(N1, FIRST_RUN)),
-        |cluster, _| cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("signal 9".into()))),
+        |cluster, _| cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::QemuEnded("signal 9".into()))),
     ];
     let abort: Failure = |cluster, op| cluster.accept(N1, abort_migration(op, 1));
     let give_back: Failure = |cluster, op| {
@@ -197,7 +197,7 @@ fn cold_migration_includes_volume_and_leaves_vm_stopped() {
 #[test]
 fn starting_the_vm_fails_its_cold_migration() {
     let (mut cluster, op) = cold();
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     assert_failed(&cluster, op, &["is to be started"]);
     assert_eq!((cluster.web().home, cluster.set().2), (N1, vec![R1, R2]));
     cluster.accept(N1, claim(0, FIRST_RUN));

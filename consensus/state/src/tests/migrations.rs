@@ -41,7 +41,7 @@ fn invalid_migrations_are_refused() {
 
     cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N1, begin_migration(1, N2)), Refusal::WrongPhase { .. }), "it is being stopped");
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.restart(N1);
     let refusal = cluster.refuse(N3, begin_migration(1, N2));
     assert!(matches!(refusal, Refusal::StaleIncarnation { .. }), "its guest is gone");
@@ -190,7 +190,7 @@ fn source_executes_a_stop_during_migration() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N3, set_desired(STOP));
     assert_eq!(cluster.result(op), None);
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     assert_failed(&cluster, op, &["a user asked for it"]);
 }
 

@@ -67,7 +67,7 @@ fn vm_gets_stable_uuid_at_first_start_after_upgrade() {
     assert_eq!(cluster.web().spec.uuid, None, "an older node would start it without");
     let mut newer = upgraded(cluster.clone());
     let start_again = |cluster: &mut ClusterStateFixture, generation| {
-        cluster.accept(N1, release(generation, FIRST_RUN, StopCause::Operator));
+        cluster.accept(N1, release(generation, FIRST_RUN, VmStopCause::Operator));
         cluster.accept(N1, claim(generation + 1, FIRST_RUN));
         cluster.web().spec.uuid
     };
@@ -100,7 +100,7 @@ fn a_watchdog_and_a_priority_wait_until_every_node_knows_them() {
         VmSpec { priority: VmPlacementPriority::Low, ..spec("mail") },
     ];
     let changed = changes.map(|change| Command::from(VmCommand::ChangeVm { vm: WEB, change }));
-    let created = specs.map(|spec| Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+    let created = specs.map(|spec| Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
     let commands: Vec<Command> = changed.into_iter().chain(created).collect();
     for command in &commands {
         assert_eq!(cluster.refuse(N1, command.clone()), Refusal::NotYet { needed: 5, cluster: 4 });
@@ -108,7 +108,7 @@ fn a_watchdog_and_a_priority_wait_until_every_node_knows_them() {
     // Entries that use neither need no higher level.
     let plain = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
     cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change: plain });
-    cluster.accept(N1, create("plain", N1, DesiredState::Running));
+    cluster.accept(N1, create("plain", N1, DesiredVmState::Running));
 
     cluster.restart_all_at(5);
     for command in commands {

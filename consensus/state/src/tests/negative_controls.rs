@@ -19,9 +19,9 @@ fn owners_after_start_on_n2(mut cluster: ClusterStateFixture) -> Vec<NodeId> {
 fn late_release(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = ClusterStateFixture::with_web_running();
     cluster.rules = rules;
-    let late = cluster.proposal(N1, release(1, FIRST_RUN, StopCause::Operator));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    cluster.accept(N3, set_desired(DesiredState::Running));
+    let late = cluster.proposal(N1, release(1, FIRST_RUN, VmStopCause::Operator));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
+    cluster.accept(N3, set_desired(DesiredVmState::Running));
     cluster.accept(N1, claim(2, FIRST_RUN));
 
     // If the late release takes effect, the user sees the VM stopped and starts it elsewhere.
@@ -144,7 +144,7 @@ fn stale_writer_join(rules: ApplySafetyChecks) -> u64 {
     cluster.rules = rules;
     cluster.accept(N1, leave(R2, 2, 1));
     let late = cluster.proposal(N1, join_set(R2, 2, 2));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     cluster.accept(N1, claim(2, FIRST_RUN));
     ledger.write(&cluster);
     cluster.apply(&late);

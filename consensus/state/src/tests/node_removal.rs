@@ -7,8 +7,8 @@ use crate::limits::REMOVED_MAX;
 
 const N4: NodeId = NodeId(4);
 
-fn lost(reason: &str) -> StopCause {
-    StopCause::HostLost(reason.to_string())
+fn lost(reason: &str) -> VmStopCause {
+    VmStopCause::HostLost(reason.to_string())
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn removed_node_can_no_longer_propose() {
     assert_eq!(cluster.refuse(N3, start_incarnation(N3, FIRST_RUN)), gone);
     assert_eq!(cluster.refuse(N3, claim(1, FIRST_RUN)), gone);
     assert_eq!(cluster.refuse(N1, begin_migration(1, N3)), gone);
-    assert_eq!(cluster.refuse(N1, create("db", N3, DesiredState::Running)), gone);
+    assert_eq!(cluster.refuse(N1, create("db", N3, DesiredVmState::Running)), gone);
     assert_eq!(cluster.refuse(N1, remove(N3)), gone, "removed is removed");
 }
 
@@ -104,19 +104,19 @@ fn node_with_a_vm_cannot_be_removed() {
 #[test]
 fn stopped_vms_get_a_new_home() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    cluster.accept(N3, set_desired(DesiredState::Stopped { force: true }));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.accept(N3, set_desired(DesiredVmState::Stopped { force: true }));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     cluster.accept(N3, Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: false });
     assert_eq!(cluster.web().home, N2);
     assert_eq!(cluster.last_event(), "n1 was removed from the cluster; one stopped VM now has its home on n2");
-    cluster.accept(N3, set_desired(DesiredState::Running));
+    cluster.accept(N3, set_desired(DesiredVmState::Running));
     assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), Outcome::Owned(Generation(3)));
 }
 
 #[test]
 fn vm_due_to_start_on_lost_node_stays_stopped() {
     let mut cluster = ClusterStateFixture::with_web();
-    assert_eq!(cluster.web().desired, DesiredState::Running);
+    assert_eq!(cluster.web().desired, DesiredVmState::Running);
     cluster.accept(N3, Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: true });
     assert_eq!((cluster.web().home, cluster.web().desired), (N2, STOP));
 
@@ -137,7 +137,10 @@ fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
     let incarnation = cluster.restart(N1);
     assert!(matches!(cluster.refuse(N1, claim(1, FIRST_RUN)), Refusal::Generation { .. }));
     assert!(matches!(cluster.refuse(N1, claim(2, incarnation)), Refusal::WrongPhase { .. }));
-    assert!(matches!(cluster.refuse(N1, release(1, incarnation, StopCause::DaemonEnded)), Refusal::Generation { .. }));
+    assert!(matches!(
+        cluster.refuse(N1, release(1, incarnation, VmStopCause::DaemonEnded)),
+        Refusal::Generation { .. }
+    ));
 
     cluster.accept(N3, start_on(N2));
     assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), Outcome::Owned(Generation(3)));

@@ -34,14 +34,14 @@ fn only_current_incarnation_of_home_claims() {
     let mut cluster = ClusterStateFixture::with_web();
     let refusal = cluster.refuse(N2, claim(0, FIRST_RUN));
     assert!(matches!(&refusal, Refusal::NotYours { by: N2, why, .. } if why == "its home is n1"));
-    assert_eq!(vm_state(&refusal), Some((Generation(0), &stopped(StopCause::New))));
+    assert_eq!(vm_state(&refusal), Some((Generation(0), &stopped(VmStopCause::New))));
 
     let future = cluster.refuse(N1, claim(0, SECOND_RUN));
     assert!(matches!(future, Refusal::StaleIncarnation { current: FIRST_RUN, .. }));
     cluster.restart(N1);
     let past = cluster.refuse(N1, claim(0, FIRST_RUN));
     assert!(matches!(&past, Refusal::StaleIncarnation { current: SECOND_RUN, .. }));
-    assert_eq!(vm_state(&past), Some((Generation(0), &stopped(StopCause::New))));
+    assert_eq!(vm_state(&past), Some((Generation(0), &stopped(VmStopCause::New))));
 
     cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N1, claim(0, SECOND_RUN)), Refusal::WrongPhase { .. }));
@@ -67,7 +67,10 @@ fn restarted_daemon_must_claim_again() {
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))), "only the node itself may tell");
 
     // A proposal of the earlier incarnation arrives late.
-    assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, StopCause::Operator)), Refusal::StaleIncarnation { .. }));
+    assert!(matches!(
+        cluster.refuse(N1, release(1, FIRST_RUN, VmStopCause::Operator)),
+        Refusal::StaleIncarnation { .. }
+    ));
     // The new incarnation boots it again.
     assert_eq!(cluster.accept(N1, claim(1, SECOND_RUN)), Outcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 2))));
@@ -93,19 +96,19 @@ fn owner_cannot_claim_a_migrating_vm() {
 #[test]
 fn operator_stop_is_recorded_once() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    cluster.accept(N2, set_desired(DesiredState::Stopped { force: true }));
-    assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator)), Outcome::Owned(Generation(2)));
-    assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::Operator)));
+    cluster.accept(N2, set_desired(DesiredVmState::Stopped { force: true }));
+    assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.web_state(), (Generation(2), stopped(VmStopCause::Operator)));
     assert_eq!(cluster.web().desired, STOP);
     assert_eq!(cluster.last_event(), "VM web stopped on n1: a user asked for it");
-    let refusal = cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator));
+    let refusal = cluster.refuse(N1, release(2, FIRST_RUN, VmStopCause::Operator));
     assert!(matches!(refusal, Refusal::WrongPhase { why, .. } if why == "it is stopped already"));
 }
 
 #[test]
 fn guest_power_off_is_not_a_failure() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::GuestPowerOff));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::GuestPowerOff));
     assert_eq!(cluster.web().desired, STOP);
     cluster.restart(N1);
     assert!(matches!(cluster.refuse(N1, claim(2, SECOND_RUN)), Refusal::WrongPhase { .. }), "nothing starts it again");
@@ -113,14 +116,14 @@ fn guest_power_off_is_not_a_failure() {
 
 #[test]
 fn autostart_decides_after_daemon_exit() {
-    for (autostart, desired) in [(true, DesiredState::Running), (false, STOP)] {
+    for (autostart, desired) in [(true, DesiredVmState::Running), (false, STOP)] {
         let mut cluster = ClusterStateFixture::three_nodes();
         let mut spec = spec("web");
         spec.autostart = autostart;
-        cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+        cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         cluster.accept(N1, claim(0, FIRST_RUN));
         cluster.restart(N1);
-        cluster.accept(N1, release(1, SECOND_RUN, StopCause::DaemonEnded));
+        cluster.accept(N1, release(1, SECOND_RUN, VmStopCause::DaemonEnded));
         assert_eq!(cluster.web().desired, desired, "autostart: {autostart}");
     }
 }
@@ -128,18 +131,18 @@ fn autostart_decides_after_daemon_exit() {
 #[test]
 fn only_its_owners_node_releases_a_vm() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    let refusal = cluster.refuse(N2, release(1, FIRST_RUN, StopCause::Operator));
+    let refusal = cluster.refuse(N2, release(1, FIRST_RUN, VmStopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { why, .. } if why == "it runs on n1"));
     assert_eq!(vm_state(&refusal), Some((Generation(1), &running(daemon(N1, 1)))));
-    assert!(matches!(cluster.refuse(N1, release(0, FIRST_RUN, StopCause::Operator)), Refusal::Generation { .. }));
-    assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, StopCause::New)), Refusal::Invalid { .. }));
+    assert!(matches!(cluster.refuse(N1, release(0, FIRST_RUN, VmStopCause::Operator)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, VmStopCause::New)), Refusal::Invalid { .. }));
 }
 
 #[test]
 fn stopping_the_vm_fails_its_migration() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::GuestPowerOff));
-    assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::GuestPowerOff)));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::GuestPowerOff));
+    assert_eq!(cluster.web_state(), (Generation(2), stopped(VmStopCause::GuestPowerOff)));
     assert_failed(&cluster, op, &["stopped on n1", "the guest powered itself off"]);
 }
 
@@ -147,7 +150,7 @@ fn stopping_the_vm_fails_its_migration() {
 fn arriving_vm_refuses_claims_and_source_release() {
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     let arriving = VmOwnershipPhase::Arriving { op, from: daemon(N1, 1), to: daemon(N2, 1) };
-    let refusal = cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator));
+    let refusal = cluster.refuse(N1, release(2, FIRST_RUN, VmStopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { .. }));
     assert_eq!(vm_state(&refusal), Some((Generation(2), &arriving)));
     cluster.restart(N1);
@@ -162,8 +165,8 @@ fn arriving_vm_refuses_claims_and_source_release() {
 fn source_boots_vm_after_target_releases_it() {
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     cluster.restart(N2);
-    cluster.accept(N2, release(2, SECOND_RUN, StopCause::DaemonEnded));
-    assert_eq!(cluster.web_state(), (Generation(3), stopped(StopCause::DaemonEnded)));
+    cluster.accept(N2, release(2, SECOND_RUN, VmStopCause::DaemonEnded));
+    assert_eq!(cluster.web_state(), (Generation(3), stopped(VmStopCause::DaemonEnded)));
     assert_failed(&cluster, op, &["stopped on n2, the target"]);
     // Its home is still the source, and it is still wanted: a fresh boot, never the older copy.
     cluster.accept(N1, claim(3, FIRST_RUN));
@@ -173,19 +176,19 @@ fn source_boots_vm_after_target_releases_it() {
 #[test]
 fn a_start_that_came_after_the_stop_counts() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    cluster.accept(N2, set_desired(DesiredState::Stopped { force: true }));
-    cluster.accept(N2, set_desired(DesiredState::Running));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    assert_eq!(cluster.web().desired, DesiredState::Running);
+    cluster.accept(N2, set_desired(DesiredVmState::Stopped { force: true }));
+    cluster.accept(N2, set_desired(DesiredVmState::Running));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
+    assert_eq!(cluster.web().desired, DesiredVmState::Running);
 }
 
 #[test]
 fn failed_starts_are_counted_until_a_steady_run() {
     let mut cluster = ClusterStateFixture::with_web();
-    let failed = || StopCause::StartFailed("no such kernel".to_string());
-    let died = || StopCause::QemuEnded("killed by signal 11".to_string());
+    let failed = || VmStopCause::StartFailed("no such kernel".to_string());
+    let died = || VmStopCause::QemuEnded("killed by signal 11".to_string());
     let mut generation = 0;
-    let mut run = |cluster: &mut ClusterStateFixture, cause: StopCause, lasted: u64| {
+    let mut run = |cluster: &mut ClusterStateFixture, cause: VmStopCause, lasted: u64| {
         cluster.accept(N1, claim(generation, FIRST_RUN));
         cluster.now += lasted;
         cluster.accept(N1, release(generation + 1, FIRST_RUN, cause));
@@ -195,9 +198,9 @@ fn failed_starts_are_counted_until_a_steady_run() {
     assert_eq!(run(&mut cluster, failed(), 10), 1);
     assert_eq!(run(&mut cluster, failed(), 10), 2);
     assert_eq!(run(&mut cluster, died(), STEADY_RUN_MS - 1), 3, "it hardly ran");
-    assert_eq!(cluster.web().desired, DesiredState::Running, "it is to be tried again");
+    assert_eq!(cluster.web().desired, DesiredVmState::Running, "it is to be tried again");
     assert_eq!(run(&mut cluster, died(), STEADY_RUN_MS), 1, "it had run well before");
 
-    cluster.accept(N3, set_desired(DesiredState::Running));
+    cluster.accept(N3, set_desired(DesiredVmState::Running));
     assert_eq!(cluster.web().failed_starts, 0, "a user's start resets the count");
 }

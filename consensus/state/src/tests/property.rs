@@ -11,8 +11,8 @@ use proptest::{
 
 use super::*;
 use crate::{
-    availability_events::AvailabilityChange, failover_history::HaRestartTiming, ha_settings::HaSettings, invariant,
-    operation::OperationKind, volume::Pool,
+    failover_history::MeasuredHaRestartDelays, ha_settings::HaSettings, invariant, operation::OperationKind,
+    outage_event_dedup::NodeOrQuorumChange, volume::Pool,
 };
 
 /// A random proposal, relative to the current state: mostly valid, sometimes stale, early, repeated or from the wrong
@@ -124,7 +124,7 @@ struct StateMachineProptestDriver {
 impl StateMachineProptestDriver {
     fn new(rules: ApplySafetyChecks) -> Self {
         let mut cluster = ClusterStateFixture::with_web_on_data();
-        cluster.accept(N1, set_desired(DesiredState::Running));
+        cluster.accept(N1, set_desired(DesiredVmState::Running));
         cluster.restart_all_at(LEVEL);
         let change = VmSpecChange { ports: Some(true), ..VmSpecChange::default() };
         cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change });
@@ -239,7 +239,7 @@ impl StateMachineProptestDriver {
             16 => {
                 let mut spec = spec(["web", "db", "mail"][usize::from(action.variant % 3)]);
                 if action.one_in(2) {
-                    spec.disks.push(Disk::data(VolumeId(action.vm)));
+                    spec.disks.push(AttachedDisk::data(VolumeId(action.vm)));
                 }
                 if !action.one_in(3) {
                     spec.ports = Some(Box::default());
@@ -281,7 +281,7 @@ impl StateMachineProptestDriver {
 
     fn change(&self, action: &RandomProposal) -> VmSpecChange {
         let (one, other) = (action.one_in(4), action.one_in(3));
-        let disks = [None, Some(vec![]), Some(vec![Disk::data(VolumeId(action.node))])];
+        let disks = [None, Some(vec![]), Some(vec![AttachedDisk::data(VolumeId(action.node))])];
         VmSpecChange {
             name: other.then(|| ["web", "db", "ftp"][usize::from(action.variant / 3 % 3)].into()),
             autostart: other.then_some(one),
@@ -385,7 +385,7 @@ impl StateMachineProptestDriver {
     fn pair_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let node = NodeId(action.node);
         let Some(vm) = self.state.vms.values().find(|vm| vm.spec.disks.is_empty()) else {
-            return (node, create("calm", node, DesiredState::Running));
+            return (node, create("calm", node, DesiredVmState::Running));
         };
         let expect = Generation(vm.generation.0.saturating_add_signed(action.generation));
         let skew = |node| self.incarnation(node, action);
@@ -404,8 +404,8 @@ impl StateMachineProptestDriver {
                     let paused_until = if odd { u64::MAX } else { NOON };
                     Command::SetHealing { healing: HaSettings { paused_until, despite_storm_until: 0 } }
                 }
-                1 if action.variant % 4 == 1 => Command::Observed { what: AvailabilityChange::Down(node) },
-                1 if action.variant % 4 == 3 => Command::Observed { what: AvailabilityChange::Up(NodeId(node.0 + 1)) },
+                1 if action.variant % 4 == 1 => Command::Observed { what: NodeOrQuorumChange::Down(node) },
+                1 if action.variant % 4 == 3 => Command::Observed { what: NodeOrQuorumChange::Up(NodeId(node.0 + 1)) },
                 1 => Command::LabelNode { node, labels: [if odd { "" } else { "ssd" }.to_string()].into() },
                 _ => {
                     let request = DrainSpec { reason: reason(), ..DrainSpec::default() };
@@ -445,7 +445,7 @@ impl StateMachineProptestDriver {
                 },
                 _ => {
                     let term = u64::from(action.one_in(8));
-                    VmCommand::Restart { vm: id, expect, to: node, term, silence: HaRestartTiming::default() }
+                    VmCommand::Restart { vm: id, expect, to: node, term, silence: MeasuredHaRestartDelays::default() }
                 }
             };
             return (by(if matches!(command, VmCommand::Leased { .. }) { owner } else { node }), command.into());
@@ -635,14 +635,14 @@ fn user_command(action: &RandomProposal) -> (NodeId, Command) {
     (NodeId(action.proposer.unwrap_or(action.node)), command.into())
 }
 
-fn cause(variant: u8) -> StopCause {
+fn cause(variant: u8) -> VmStopCause {
     match variant % 6 {
-        0 => StopCause::New,
-        1 => StopCause::GuestPowerOff,
-        2 => StopCause::Operator,
-        3 => StopCause::DaemonEnded,
-        4 => StopCause::QemuEnded("signal 9".to_string()),
-        _ => StopCause::StartFailed("no kernel".to_string()),
+        0 => VmStopCause::New,
+        1 => VmStopCause::GuestPowerOff,
+        2 => VmStopCause::Operator,
+        3 => VmStopCause::DaemonEnded,
+        4 => VmStopCause::QemuEnded("signal 9".to_string()),
+        _ => VmStopCause::StartFailed("no kernel".to_string()),
     }
 }
 
@@ -656,11 +656,11 @@ fn purpose(variant: u8) -> VolumeHoldPurpose {
     }
 }
 
-fn desired(variant: u8) -> DesiredState {
+fn desired(variant: u8) -> DesiredVmState {
     match variant % 5 {
         0 => STOP,
-        1 => DesiredState::Stopped { force: true },
-        _ => DesiredState::Running,
+        1 => DesiredVmState::Stopped { force: true },
+        _ => DesiredVmState::Running,
     }
 }
 

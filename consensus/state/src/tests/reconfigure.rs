@@ -42,7 +42,7 @@ fn running_vm_changes_when_it_stops() {
     cluster.accept(N2, VmCommand::Continue { vm: WEB, expect: Generation(2), incarnation: Incarnation(2) });
     assert_eq!(cluster.web().spec.memory_mib, before.memory_mib);
 
-    cluster.accept(N2, release(3, Incarnation(2), StopCause::Operator));
+    cluster.accept(N2, release(3, Incarnation(2), VmStopCause::Operator));
     let after = VmSpec { name: "www".into(), memory_mib: 1024, vcpus: 4, ..before };
     assert_eq!((&cluster.web().spec, &cluster.web().next), (&after, &None));
 }
@@ -70,7 +70,7 @@ fn pending_mac_address_is_reserved() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let nics = spec("db").nics;
     cluster.accept(N2, change_web(VmSpecChange { nics: Some(nics.clone()), ..VmSpecChange::default() }));
-    let refusal = cluster.refuse(N1, create("db", N1, DesiredState::Running));
+    let refusal = cluster.refuse(N1, create("db", N1, DesiredVmState::Running));
     assert!(matches!(refusal, Refusal::Invalid { why, .. } if why.contains("is used by VM web")));
     let twice: Vec<Nic> = [&nics[..], &nics].concat();
     let refusal = cluster.refuse(N2, change_web(VmSpecChange { nics: Some(twice), ..VmSpecChange::default() }));
@@ -87,10 +87,10 @@ fn volumes_are_exchanged_while_the_vm_is_stopped() {
     let back = || change_web(VmSpecChange { disks: Some(disks.clone()), ..VmSpecChange::default() });
     cluster.accept(N1, back());
     assert_eq!(cluster.state.volumes[&DATA].user, Some(WEB));
-    let other = VmSpecChange { disks: Some(vec![Disk::firmware(DATA)]), ..VmSpecChange::default() };
+    let other = VmSpecChange { disks: Some(vec![AttachedDisk::firmware(DATA)]), ..VmSpecChange::default() };
     assert!(matches!(cluster.refuse(N1, change_web(other)), Refusal::Invalid { what, .. } if what == "firmware"));
 
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     assert!(matches!(cluster.refuse(N1, none()), Refusal::WrongPhase { .. }));
     cluster.accept(N1, back());
 }
@@ -98,12 +98,12 @@ fn volumes_are_exchanged_while_the_vm_is_stopped() {
 #[test]
 fn a_restart_ends_one_run_and_begins_the_next() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
-    for cause in [StopCause::GuestPowerOff, StopCause::Operator, StopCause::DaemonEnded] {
+    for cause in [VmStopCause::GuestPowerOff, VmStopCause::Operator, VmStopCause::DaemonEnded] {
         let generation = cluster.web().generation.0;
         cluster.accept(N3, reboot(false));
         assert_eq!(cluster.web().effective_desired(), STOP);
         cluster.accept(N1, release(generation, FIRST_RUN, cause));
-        assert_eq!((cluster.web().effective_desired(), cluster.web().reboot), (DesiredState::Running, None));
+        assert_eq!((cluster.web().effective_desired(), cluster.web().reboot), (DesiredVmState::Running, None));
         cluster.accept(N1, claim(generation + 1, FIRST_RUN));
     }
 
@@ -113,7 +113,7 @@ fn a_restart_ends_one_run_and_begins_the_next() {
     assert_eq!(cluster.web().effective_desired(), STOP);
     assert!(matches!(cluster.refuse(N3, reboot(false)), Refusal::WrongPhase { .. }));
     let generation = cluster.web().generation.0;
-    cluster.accept(N1, release(generation, FIRST_RUN, StopCause::GuestPowerOff));
+    cluster.accept(N1, release(generation, FIRST_RUN, VmStopCause::GuestPowerOff));
     assert_eq!(cluster.web().desired, STOP);
     assert!(matches!(cluster.refuse(N3, reboot(false)), Refusal::WrongPhase { .. }));
     assert_eq!(cluster.web().protection, Protection::None);
@@ -132,7 +132,7 @@ fn priority_applies_immediately_and_watchdog_at_next_start() {
     assert_eq!(cluster.web().spec.priority, VmPlacementPriority::High);
     assert_eq!(cluster.web().spec.watchdog, GuestWatchdogAction::None);
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: watchdog and priority");
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     assert_eq!(cluster.web().spec.priority, VmPlacementPriority::High);
     assert_eq!(cluster.web().spec.watchdog, GuestWatchdogAction::Restart);
 }
@@ -147,10 +147,10 @@ fn only_the_owner_restarts_a_hung_guest() {
 
     cluster.accept(N1, hung(1, FIRST_RUN));
     assert_eq!(cluster.last_event(), "VM web is hung on n1: its watchdog has expired; restarting it");
-    assert_eq!(cluster.web().effective_desired(), DesiredState::Stopped { force: true });
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    assert_eq!(cluster.web().effective_desired(), DesiredVmState::Stopped { force: true });
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
     assert_eq!(cluster.last_event(), "VM web stopped on n1: it is restarting", "nobody asked for it");
-    assert_eq!(cluster.web().effective_desired(), DesiredState::Running);
+    assert_eq!(cluster.web().effective_desired(), DesiredVmState::Running);
     assert!(matches!(cluster.refuse(N1, hung(2, FIRST_RUN)), Refusal::WrongPhase { .. }));
 
     // A hung guest that is being stopped cannot shut down gracefully, and stays off.
@@ -158,7 +158,7 @@ fn only_the_owner_restarts_a_hung_guest() {
     cluster.accept(N3, set_desired(STOP));
     cluster.accept(N1, hung(3, FIRST_RUN));
     assert_eq!(cluster.last_event(), "VM web is hung on n1: its watchdog has expired; stopping it immediately");
-    cluster.accept(N1, release(3, FIRST_RUN, StopCause::Operator));
+    cluster.accept(N1, release(3, FIRST_RUN, VmStopCause::Operator));
     assert_eq!(cluster.web().effective_desired(), STOP);
 }
 

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    node::Drain,
-    placement::{Scheduler, live_blockers},
+    node::NodeDrain,
+    placement::{VmScheduler, live_blockers},
 };
 
 /// A cluster with one node for each memory size, in GiB.
@@ -30,13 +30,13 @@ fn add_running_vm(state: &mut ClusterState, id: u64, node: u64, mib: u64) {
     static TEMPLATE: LazyLock<Vm> = LazyLock::new(|| ClusterStateFixture::with_web().web().clone());
     let mut vm = TEMPLATE.clone();
     (vm.id, vm.home, vm.spec.memory_mib, vm.protection) = (VmId(id), NodeId(node), mib, Protection::Restart);
-    (vm.phase, vm.desired) = (VmOwnershipPhase::Running { owner: daemon(NodeId(node), 1) }, DesiredState::Running);
+    (vm.phase, vm.desired) = (VmOwnershipPhase::Running { owner: daemon(NodeId(node), 1) }, DesiredVmState::Running);
     vm.spec.name = format!("vm{id}");
     state.vms.insert(vm.id, vm);
 }
 
 fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
-    let scheduler = Scheduler::new(state, BTreeSet::new());
+    let scheduler = VmScheduler::new(state, BTreeSet::new());
     let blockers = scheduler.blockers((&state.vms[&VmId(vm)]).into(), &state.nodes[&NodeId(node)]);
     blockers.into_iter().map(|blocker| blocker.kind.into()).collect()
 }
@@ -61,7 +61,7 @@ fn affinity_and_host_blockers_are_reported() {
     assert_eq!(reasons(&state, 1, 2), Vec::<&str>::new());
 
     let wish = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
-    state.nodes.get_mut(&N2).expect("n2").drain = Some(Drain { op: op_id(1), since: NOON, wish });
+    state.nodes.get_mut(&N2).expect("n2").drain = Some(NodeDrain { op: op_id(1), since: NOON, wish });
     state.nodes.get_mut(&N2).expect("n2").facts.qemu = String::new();
     assert_eq!(reasons(&state, 1, 2), ["drain", "qemu"]);
 }
@@ -73,7 +73,7 @@ fn host_with_missing_capability_ranks_last() {
     let nic = Nic::new(MacAddr([2; 6]), "br9".to_string(), 9_000);
     state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics = vec![nic];
     let best =
-        |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
+        |state: &ClusterState| VmScheduler::new(state, BTreeSet::new()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
     assert_eq!(best(&state), [N2, N3], "nobody has that bridge");
     for (node, mtu) in [(N2, 1_500), (N3, 9_000)] {
         let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
@@ -100,12 +100,12 @@ fn insufficient_failover_capacity_is_reported() {
     for (id, node, mib) in [(1, 1, 5_000), (2, 2, 5_000), (3, 3, 5_000)] {
         add_running_vm(&mut state, id, node, mib);
     }
-    let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(N1);
+    let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);
     assert!(loss.moved.is_empty() && loss.down[0].0 == VmId(1), "{loss:?}");
     assert!(loss.down[0].1.contains("MiB of unallocated memory"), "{loss:?}");
 
     state.vms.get_mut(&VmId(3)).expect("vm3").spec.memory_mib = 1_000;
-    let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(N1);
+    let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);
     assert_eq!((loss.moved.len(), loss.moved[0].to, loss.down.len()), (1, N3, 0));
 }
 
@@ -117,7 +117,7 @@ fn vms_are_placed_by_priority_then_size() {
         add_running_vm(&mut state, id, 1, mib);
     }
     let survivors = |state: &ClusterState| -> Vec<u64> {
-        let loss = Scheduler::new(state, BTreeSet::new()).plan_failover(N1);
+        let loss = VmScheduler::new(state, BTreeSet::new()).plan_failover(N1);
         loss.moved.iter().map(|step| step.vm.0).collect()
     };
     assert_eq!(survivors(&state), [2, 1], "there is room for one on each of the others");
@@ -132,13 +132,13 @@ fn balanced_cluster_needs_no_migrations() {
     for id in 1..=6 {
         add_running_vm(&mut state, id, 1, 2_000);
     }
-    let steps = Scheduler::new(&state, BTreeSet::new()).balance(16);
+    let steps = VmScheduler::new(&state, BTreeSet::new()).balance(16);
     assert_eq!(steps.len(), 4, "two stay: {steps:?}");
     for step in &steps {
         let vm = state.vms.get_mut(&step.vm).expect("it is there");
         (vm.home, vm.phase) = (step.to, VmOwnershipPhase::Running { owner: daemon(step.to, 1) });
     }
-    assert!(Scheduler::new(&state, BTreeSet::new()).balance(16).is_empty());
+    assert!(VmScheduler::new(&state, BTreeSet::new()).balance(16).is_empty());
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn live_migration_needs_compatible_cpus() {
     assert!(messages("host", older).is_empty(), "an older version does not say what it has");
     assert!(messages("qemu64,+ssse3", N3).is_empty());
 
-    let scheduler = Scheduler::new(&state, BTreeSet::new());
+    let scheduler = VmScheduler::new(&state, BTreeSet::new());
     let vm = &state.vms[&VmId(1)];
     assert_eq!(scheduler.ranked_live(vm, N1), [N3, older]);
     assert_eq!(scheduler.ranked(vm.into(), Some(N1)), [N2, N3, older], "it may start anywhere");
@@ -176,14 +176,14 @@ fn balancing_skips_incompatible_hosts() {
     for id in 1..=6 {
         add_running_vm(&mut state, id, 1, 2_000);
     }
-    let steps = |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).balance(16).len();
+    let steps = |state: &ClusterState| VmScheduler::new(state, BTreeSet::new()).balance(16).len();
     assert!(steps(&state) > 0);
     for (node, vendor) in [(N1, "GenuineIntel"), (N2, "AuthenticAMD")] {
         let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
         *facts = facts.clone().with_cpu(vendor, "6-85-7", &[]);
     }
     assert_eq!(steps(&state), 0);
-    let why = Scheduler::new(&state, BTreeSet::new()).explain_no_live_fit(&state.vms[&VmId(1)], N1);
+    let why = VmScheduler::new(&state, BTreeSet::new()).explain_no_live_fit(&state.vms[&VmId(1)], N1);
     assert!(why.contains("those of n2 are AuthenticAMD"), "{why}");
 }
 
@@ -199,7 +199,7 @@ proptest! {
         let mut state = hosts(&sizes);
         for (id, (node, mib, other)) in vms.iter().enumerate() {
             let (id, node) = (id as u64 + 1, NodeId(node % sizes.len() as u64 + 1));
-            let fits = Scheduler::new(&state, BTreeSet::new()).free_mib(&state.nodes[&node]) > mib + 200;
+            let fits = VmScheduler::new(&state, BTreeSet::new()).free_mib(&state.nodes[&node]) > mib + 200;
             if fits {
                 add_running_vm(&mut state, id, node.0, *mib);
                 if state.vms.contains_key(&VmId(*other)) && *other != id && state.vms[&VmId(*other)].home != node {
@@ -208,7 +208,7 @@ proptest! {
             }
         }
         let lost = N1;
-        let loss = Scheduler::new(&state, [lost].into()).plan_failover(lost);
+        let loss = VmScheduler::new(&state, [lost].into()).plan_failover(lost);
         let there = state.vms.values().filter(|vm| vm.home == lost).count();
         prop_assert_eq!(loss.moved.len() + loss.down.len(), there, "each goes somewhere, or it is said why not");
         for step in &loss.moved {
@@ -237,8 +237,8 @@ fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
         node.facts = node.facts.clone().with_uefi(build).with_tpm();
     }
     let best =
-        |state: &ClusterState| Scheduler::new(state, [N1].into()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
+        |state: &ClusterState| VmScheduler::new(state, [N1].into()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
     assert_eq!(best(&state), [N2, N3]);
-    state.vms.get_mut(&VmId(1)).expect("vm1").spec.disks.push(crate::vm::Disk::tpm(DATA));
+    state.vms.get_mut(&VmId(1)).expect("vm1").spec.disks.push(crate::vm::AttachedDisk::tpm(DATA));
     assert_eq!(best(&state), [N3, N2]);
 }

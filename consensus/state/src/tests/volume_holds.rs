@@ -24,8 +24,8 @@ fn volume_of_running_or_starting_vm_cannot_be_held() {
     assert_volume(&cluster.refuse(N2, hold(2, 1, Verify)), "run `pollux vm stop web` first");
     cluster.accept(N1, set_desired(STOP));
     assert_volume(&cluster.refuse(N2, hold(2, 1, Verify)), "VM web is using it");
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     assert_volume(&cluster.refuse(N2, hold(3, 1, Verify)), "or is about to");
     cluster.accept(N1, set_desired(STOP));
     cluster.accept(N2, hold(3, 1, Verify));
@@ -138,7 +138,7 @@ fn vm_start_ends_holds_on_its_volumes() {
     let mut cluster = ClusterStateFixture::with_web_on_data();
     cluster.accept(N2, hold(1, 1, Export));
     let late = cluster.proposal(N2, leave(R1, 2, 1));
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert_eq!((cluster.data().holder, cluster.data().generation), (None, Generation(3)));
     assert_eq!(cluster.writer(), Some(daemon(N1, 1)));

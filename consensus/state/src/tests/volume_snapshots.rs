@@ -67,7 +67,7 @@ fn only_the_writer_takes_a_snapshot_and_only_copies_made_in_time_count() {
 fn only_clones_of_a_snapshot_can_be_attached() {
     let mut cluster = with_monday();
     let attach = |volume| VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false };
-    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.stop_web(DesiredVmState::Stopped { force: true });
     cluster.refuse_with(N1, attach(MONDAY), "clone it");
     cluster.refuse_with(N1, VolumeCommand::GrowVolume { volume: MONDAY, size: 99 * GIB }, "and read-only");
     let (expect, incarnation) = (Generation(0), FIRST_RUN);
@@ -98,7 +98,7 @@ fn only_clones_of_a_snapshot_can_be_attached() {
 fn rollback_needs_a_stopped_vm() {
     let mut cluster = with_monday();
     cluster.refuse_with(N1, rollback(&cluster, &[R3, ReplicaId(4)]), "is using it");
-    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.stop_web(DesiredVmState::Stopped { force: true });
     let asked = rollback(&cluster, &[R3, ReplicaId(4)]);
     cluster.accept(N1, asked.clone());
     assert!(cluster.data().replicas.values().all(|replica| !replica.made && replica.copies.is_some()));
@@ -106,7 +106,7 @@ fn rollback_needs_a_stopped_vm() {
 
     // The VM cannot start before all copies exist.
     let ready = cluster.web().generation.0;
-    cluster.accept(N1, set_desired(DesiredState::Running));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.refuse(N1, claim(ready, FIRST_RUN));
     cluster.accept(N1, copy_created(DATA, ReplicaId(5)));
     cluster.accept(N2, copy_created(DATA, ReplicaId(6)));
@@ -116,7 +116,7 @@ fn rollback_needs_a_stopped_vm() {
 #[test]
 fn rollback_needs_a_source_and_keeps_replica_count() {
     let mut cluster = with_monday();
-    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.stop_web(DesiredVmState::Stopped { force: true });
     cluster.refuse_with(N1, rollback(&cluster, &[]), "copied now");
     let broken = VolumeCommand::ReplicaFailed { volume: MONDAY, replica: R3, reason: "torn".to_string() };
     cluster.accept(N1, broken);
@@ -134,7 +134,7 @@ fn writer_change_invalidates_a_pending_snapshot() {
     cluster.accept(N1, take(2, &[R1, R2]));
     cluster.accept(N1, copy_created(MONDAY, R3));
     // The VM ends, and starts again before the last copy.
-    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.stop_web(DesiredVmState::Stopped { force: true });
     cluster.accept(N2, copy_created(MONDAY, ReplicaId(4)));
     cluster.refuse_with(N1, keep(&[R3, ReplicaId(4)]), "changed in the meantime");
 }

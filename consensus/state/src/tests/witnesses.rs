@@ -3,7 +3,7 @@
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use super::*;
-use crate::{QuorumRecovery, feature_level::WITNESS_SINCE, placement::Scheduler};
+use crate::{QuorumRecovery, feature_level::WITNESS_SINCE, placement::VmScheduler};
 
 /// n1 and n2 are hosts, n3 is a witness. `web` runs on n1 at generation 1.
 fn with_witness() -> ClusterStateFixture {
@@ -14,7 +14,7 @@ fn with_witness() -> ClusterStateFixture {
     cluster.accept(N1, witness_token(N3, NOON + 1_000));
     cluster.accept(N1, join(N3));
     cluster.accept(N3, start_upgraded(N3, Incarnation(0)));
-    cluster.accept(N1, create("web", N1, DesiredState::Running));
+    cluster.accept(N1, create("web", N1, DesiredVmState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
     cluster
 }
@@ -81,7 +81,7 @@ fn a_witness_gets_no_vm_and_no_volume() {
     let on_n3 = AffinityRules { nodes: [N3].into(), ..AffinityRules::default() };
     let second = LockstepPolicy { second_node: Some(N3), ..LockstepPolicy::default() };
     for command in [
-        create("db", N3, DesiredState::Running),
+        create("db", N3, DesiredVmState::Running),
         begin_migration(1, N3),
         VmCommand::Place { vm: WEB, placement: on_n3 }.into(),
         VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: second }.into(),
@@ -95,7 +95,7 @@ fn a_witness_gets_no_vm_and_no_volume() {
     assert!(cluster.data().holder.is_none());
 
     // The scheduler does not consider it, not even as the closest fit.
-    let scheduler = Scheduler::new(&cluster.state, [N2].into());
+    let scheduler = VmScheduler::new(&cluster.state, [N2].into());
     assert_eq!(scheduler.best_node(cluster.web().into(), Some(N1)), None);
     assert_eq!(scheduler.explain_no_fit(cluster.web().into(), Some(N1)), "n2 is not responding");
 }

@@ -11,11 +11,11 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    cgroups,
     error::LabError,
     lock, network,
-    process_identity::{self, ProcessId, proc_file},
+    process_identity::{self, PidWithStartTime, proc_file},
     resource_names::{LabName, NAMESPACES_DIR},
+    vm_cgroups,
 };
 
 /// Timeouts after SIGTERM and after SIGKILL.
@@ -32,7 +32,7 @@ pub fn leftovers(name: &LabName) -> Vec<String> {
         found.push(format!("process {}: {}", process.pid, words.join(" ").trim_end()));
     }
     found.extend(network::namespaces(name).into_iter().map(|namespace| format!("namespace {namespace}")));
-    found.extend(cgroups::list(name).into_iter().map(|group| format!("control group {}", group.display())));
+    found.extend(vm_cgroups::list(name).into_iter().map(|group| format!("control group {}", group.display())));
     let files: [PathBuf; 2] = [name.path(), lock::path(name)];
     // Dangling symlinks count too.
     found.extend(
@@ -43,7 +43,7 @@ pub fn leftovers(name: &LabName) -> Vec<String> {
 
 /// The processes with the lab's marker in their environment, or in one of its namespaces (a QEMU may have another
 /// environment). Excludes the caller and its ancestors, which may be in the lab.
-pub(crate) fn processes(name: &LabName) -> Vec<ProcessId> {
+pub(crate) fn processes(name: &LabName) -> Vec<PidWithStartTime> {
     let marker = name.marker();
     let spared = process_identity::self_and_ancestors();
     let networks = networks(name);
@@ -53,11 +53,11 @@ pub(crate) fn processes(name: &LabName) -> Vec<ProcessId> {
         marked || identity(&proc_file(pid, "ns/net")).is_some_and(|network| networks.contains(&network))
     };
     let found = process_identity::all().into_iter().filter(|pid| !spared.contains(pid) && owned(*pid));
-    found.filter_map(ProcessId::from_pid).filter(|process| process.is_alive()).collect()
+    found.filter_map(PidWithStartTime::from_pid).filter(|process| process.is_alive()).collect()
 }
 
 /// Stops all processes with SIGTERM, `first` before the others, then with SIGKILL.
-pub(crate) fn stop_processes(name: &LabName, first: &[ProcessId]) -> Result<(), LabError> {
+pub(crate) fn stop_processes(name: &LabName, first: &[PidWithStartTime]) -> Result<(), LabError> {
     for process in first {
         terminate(*process);
     }
@@ -89,7 +89,7 @@ pub(crate) fn stop_processes(name: &LabName, first: &[ProcessId]) -> Result<(), 
 }
 
 /// Sends SIGTERM, and SIGCONT in case the process is paused.
-fn terminate(process: ProcessId) {
+fn terminate(process: PidWithStartTime) {
     process.signal(Signal::TERM);
     process.signal(Signal::CONT);
 }

@@ -11,8 +11,8 @@ use std::{
 use serde::Deserialize;
 
 use crate::{
-    error::LabError, external_programs, host::LabHost, process_identity::ProcessId, resource_names,
-    state_file::LabDaemonProgram,
+    error::LabError, external_programs, host_commands::LabNamespaceHost, process_identity::PidWithStartTime,
+    resource_names, state_file::LabDaemonProgram,
 };
 
 /// Timeout for a daemon to listen on its socket.
@@ -32,7 +32,7 @@ struct JoinTokenCliOutput {
 }
 
 #[derive(Deserialize)]
-struct ListedNode {
+struct NodeListCliRow {
     name: String,
     health: String,
     role: String,
@@ -40,13 +40,13 @@ struct ListedNode {
 }
 
 /// Bootstraps a new cluster on `host`.
-pub(crate) fn bootstrap(host: &LabHost, number: u8) -> Result<(), LabError> {
+pub(crate) fn bootstrap(host: &LabNamespaceHost, number: u8) -> Result<(), LabError> {
     let listen = resource_names::address(number).to_string();
     pollux(host, &["cluster", "init", "--name", &host.name, "--listen", &listen, "--dir", &dir(host)], "").map(drop)
 }
 
 /// Joins `host` to the cluster of `member`.
-pub(crate) fn join(host: &LabHost, number: u8, member: &LabHost) -> Result<(), LabError> {
+pub(crate) fn join(host: &LabNamespaceHost, number: u8, member: &LabNamespaceHost) -> Result<(), LabError> {
     let args = ["cluster", "token", "--node", &host.name, "--ttl", "1h", "-o", "json"];
     let output = pollux(member, &args, "")?;
     let token: JoinTokenCliOutput = parse_output(&args, &output)?;
@@ -56,7 +56,7 @@ pub(crate) fn join(host: &LabHost, number: u8, member: &LabHost) -> Result<(), L
 }
 
 /// Starts the daemon of `host`; it may not be ready yet.
-pub(crate) fn start(host: &LabHost) -> Result<ProcessId, LabError> {
+pub(crate) fn start(host: &LabNamespaceHost) -> Result<PidWithStartTime, LabError> {
     let argv = match &host.daemon {
         LabDaemonProgram::Pollux(binary) => {
             let binary = binary.to_string_lossy().into_owned();
@@ -77,12 +77,12 @@ pub(crate) fn start(host: &LabHost) -> Result<ProcessId, LabError> {
     let child = command.stdin(Stdio::null()).stdout(out).stderr(err).spawn();
     // `setsid` and `ip netns exec` both exec their command, so this is the daemon's PID.
     let child = child.map_err(|error| external_programs::spawn_error(&command, error))?;
-    let process = i32::try_from(child.id()).ok().and_then(ProcessId::from_pid);
+    let process = i32::try_from(child.id()).ok().and_then(PidWithStartTime::from_pid);
     process.ok_or_else(|| exited_error(host))
 }
 
 /// Waits until the daemon answers on its socket. A command that is not Pollux is ready when it runs.
-pub(crate) fn wait_ready(host: &LabHost, process: ProcessId) -> Result<(), LabError> {
+pub(crate) fn wait_ready(host: &LabNamespaceHost, process: PidWithStartTime) -> Result<(), LabError> {
     let Some(socket) = host.socket().filter(|_| matches!(host.daemon, LabDaemonProgram::Pollux(_))) else {
         return Ok(());
     };
@@ -102,8 +102,8 @@ pub(crate) fn wait_ready(host: &LabHost, process: ProcessId) -> Result<(), LabEr
 }
 
 /// Waits until `host` says that all of `names` are alive.
-pub(crate) fn wait_alive(host: &LabHost, names: &[&str], within: Duration) -> Result<(), LabError> {
-    let alive = |node: &ListedNode| node.health == "alive";
+pub(crate) fn wait_alive(host: &LabNamespaceHost, names: &[&str], within: Duration) -> Result<(), LabError> {
+    let alive = |node: &NodeListCliRow| node.health == "alive";
     wait_until(host, within, &format!("{} alive", names.join(", ")), |nodes| {
         names.iter().all(|name| nodes.iter().any(|node| node.name == *name && alive(node)))
     })
@@ -116,8 +116,8 @@ pub fn formation_timeout(nodes: usize) -> Duration {
 }
 
 /// Waits until `host` reports `size` nodes that are alive and have started, with the full number of voters.
-pub(crate) fn wait_formed(host: &LabHost, size: usize) -> Result<(), LabError> {
-    let ready = |node: &&ListedNode| node.health == "alive" && node.incarnation > 0;
+pub(crate) fn wait_formed(host: &LabNamespaceHost, size: usize) -> Result<(), LabError> {
+    let ready = |node: &&NodeListCliRow| node.health == "alive" && node.incarnation > 0;
     wait_until(host, formation_timeout(size), &format!("a cluster of {size}"), |nodes| {
         let voters = nodes.iter().filter(|node| node.role == "voter").count();
         nodes.iter().filter(ready).count() == size && voters == voter_count(size)
@@ -125,17 +125,17 @@ pub(crate) fn wait_formed(host: &LabHost, size: usize) -> Result<(), LabError> {
 }
 
 fn wait_until(
-    host: &LabHost,
+    host: &LabNamespaceHost,
     within: Duration,
     what: &str,
-    good: impl Fn(&[ListedNode]) -> bool,
+    good: impl Fn(&[NodeListCliRow]) -> bool,
 ) -> Result<(), LabError> {
     let since = Instant::now();
     loop {
         let last = match health(host) {
             Ok(nodes) if good(&nodes) => return Ok(()),
             Ok(nodes) => {
-                let describe = |node: &ListedNode| format!("{} {} {}", node.name, node.health, node.role);
+                let describe = |node: &NodeListCliRow| format!("{} {} {}", node.name, node.health, node.role);
                 let seen: Vec<String> = nodes.iter().map(describe).collect();
                 format!("it sees {}", if seen.is_empty() { "none".to_owned() } else { seen.join(", ") })
             }
@@ -148,12 +148,12 @@ fn wait_until(
     }
 }
 
-fn health(host: &LabHost) -> Result<Vec<ListedNode>, LabError> {
+fn health(host: &LabNamespaceHost) -> Result<Vec<NodeListCliRow>, LabError> {
     let args = ["node", "list", "-o", "json"];
     parse_output(&args, &pollux(host, &args, "")?)
 }
 
-fn pollux(host: &LabHost, args: &[&str], input: &str) -> Result<String, LabError> {
+fn pollux(host: &LabNamespaceHost, args: &[&str], input: &str) -> Result<String, LabError> {
     let binary = match &host.daemon {
         LabDaemonProgram::Pollux(binary) => binary.to_string_lossy().into_owned(),
         LabDaemonProgram::Command(_) => "pollux".to_owned(),
@@ -169,15 +169,15 @@ fn parse_output<'a, T: Deserialize<'a>>(args: &[&str], output: &'a str) -> Resul
     })
 }
 
-fn dir(host: &LabHost) -> String {
+fn dir(host: &LabNamespaceHost) -> String {
     host.dir.as_deref().unwrap_or_else(|| "".as_ref()).to_string_lossy().into_owned()
 }
 
-fn exited_error(host: &LabHost) -> LabError {
+fn exited_error(host: &LabNamespaceHost) -> LabError {
     LabError::DaemonExited { node: host.name.clone(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
 }
 
-fn timeout_error(host: &LabHost, waited: Duration, what: String) -> LabError {
+fn timeout_error(host: &LabNamespaceHost, waited: Duration, what: String) -> LabError {
     LabError::Timeout { what, waited_s: waited.as_secs(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
 }
 

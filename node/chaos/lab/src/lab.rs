@@ -14,15 +14,16 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cgroups, cleanup, cluster_setup,
+    cleanup, cluster_setup,
     error::LabError,
-    host::LabHost,
+    host_commands::LabNamespaceHost,
     lock::LabLock,
     network,
     partition::{LabLinkSelector, LinkCut, node_number},
-    process_identity::{self, LabDaemonState, ProcessId},
+    process_identity::{self, LabDaemonState, PidWithStartTime},
     resource_names::{self, CLIENTS, LabName, NODES_MAX, names},
     state_file::{LabConfig, LabDaemonProgram, LabState},
+    vm_cgroups,
 };
 
 /// Longest path of a lab's directory, in bytes: the path of a Unix socket in it has to fit 107.
@@ -83,7 +84,7 @@ impl Lab {
         Self::create(config, Self::start_daemons)
     }
 
-    /// Creates a lab with all daemons off, for nodes with existing state: replace the empty [`LabHost::dir`] with it,
+    /// Creates a lab with all daemons off, for nodes with existing state: replace the empty [`LabNamespaceHost::dir`] with it,
     /// then [`start`](Self::start) the daemon.
     ///
     /// # Errors
@@ -165,7 +166,7 @@ impl Lab {
     ///
     /// # Errors
     /// The lab has no such host.
-    pub fn host(&self, name: &str) -> Result<LabHost, LabError> {
+    pub fn host(&self, name: &str) -> Result<LabNamespaceHost, LabError> {
         let state = self.state()?;
         let nodes: Vec<String> = state.nodes.iter().map(|node| resource_names::node(node.number)).collect();
         if name == CLIENTS || nodes.iter().any(|node| node == name) {
@@ -335,7 +336,7 @@ impl Lab {
                 address: resource_names::address(node.number),
                 namespace: self.name.namespace(&name),
                 dir: self.dir.join(&name),
-                daemon: node.process.map_or(LabDaemonState::Stopped, ProcessId::daemon_state),
+                daemon: node.process.map_or(LabDaemonState::Stopped, PidWithStartTime::daemon_state),
                 name,
             }
         });
@@ -353,7 +354,7 @@ impl Lab {
 
     /// Starts all daemons; those of Pollux as a new cluster.
     fn start_daemons(&self, mut state: LabState) -> Result<(), LabError> {
-        let hosts: Vec<LabHost> =
+        let hosts: Vec<LabNamespaceHost> =
             state.nodes.iter().map(|node| self.new_host(&resource_names::node(node.number), &state.daemon)).collect();
         let forms_a_cluster = matches!(state.daemon, LabDaemonProgram::Pollux(_));
         for (host, number) in hosts.iter().zip(1..) {
@@ -401,13 +402,13 @@ impl Lab {
         // Clean up even if the state is unreadable.
         let state = LabState::load(&self.dir).ok().flatten();
         let nodes = state.iter().flat_map(|state| &state.nodes);
-        let daemons: Vec<ProcessId> = nodes.filter_map(|node| node.process).filter(|it| it.is_alive()).collect();
+        let daemons: Vec<PidWithStartTime> = nodes.filter_map(|node| node.process).filter(|it| it.is_alive()).collect();
         if let Some(at) = LabState::find_foreign_mount(&self.dir) {
             return Err(LabError::Mounted { at });
         }
         cleanup::stop_processes(&self.name, &daemons)?;
         network::remove(&self.name)?;
-        cgroups::remove(&self.name);
+        vm_cgroups::remove(&self.name);
         LabState::remove_files(&self.dir)?;
         if self.name.path().is_symlink() {
             fs::remove_file(self.name.path()).map_err(LabError::io("removing the link to the lab's directory"))?;
@@ -430,7 +431,7 @@ impl Lab {
         Ok(self.describe(&state))
     }
 
-    fn relaunch(&self, node: &str) -> Result<(LabHost, ProcessId), LabError> {
+    fn relaunch(&self, node: &str) -> Result<(LabNamespaceHost, PidWithStartTime), LabError> {
         let mut state = self.state()?;
         let host = self.host(node)?;
         let number = self.number(node)?;
@@ -442,14 +443,14 @@ impl Lab {
     }
 
     /// Starts a daemon and remembers which process it is.
-    fn run(&self, state: &mut LabState, host: &LabHost, number: u8) -> Result<ProcessId, LabError> {
+    fn run(&self, state: &mut LabState, host: &LabNamespaceHost, number: u8) -> Result<PidWithStartTime, LabError> {
         let process = cluster_setup::start(host)?;
         state.node(number)?.process = Some(process);
         state.save(&self.dir)?;
         Ok(process)
     }
 
-    fn running(&self, node: &str) -> Result<ProcessId, LabError> {
+    fn running(&self, node: &str) -> Result<PidWithStartTime, LabError> {
         let number = self.number(node)?;
         let process = self.state()?.node(number)?.process.filter(|process| process.is_alive());
         process.ok_or_else(|| LabError::NotRunning { node: node.to_owned() })
@@ -464,9 +465,9 @@ impl Lab {
         }
     }
 
-    fn new_host(&self, name: &str, daemon: &LabDaemonProgram) -> LabHost {
+    fn new_host(&self, name: &str, daemon: &LabDaemonProgram) -> LabNamespaceHost {
         let dir = (name != CLIENTS).then(|| self.dir.join(name));
-        LabHost { lab: self.name.clone(), name: name.to_owned(), dir, daemon: daemon.clone() }
+        LabNamespaceHost { lab: self.name.clone(), name: name.to_owned(), dir, daemon: daemon.clone() }
     }
 
     fn state(&self) -> Result<LabState, LabError> {

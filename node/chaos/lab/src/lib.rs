@@ -17,12 +17,11 @@
 //!
 //! The demo, the system tests and `pollux lab` build on this. It calls `ip` and `nft`, and needs root.
 
-mod cgroups;
 mod cleanup;
 mod cluster_setup;
 mod error;
 mod external_programs;
-mod host;
+mod host_commands;
 mod lab;
 mod lock;
 mod network;
@@ -30,13 +29,14 @@ mod partition;
 mod process_identity;
 mod resource_names;
 mod state_file;
+mod vm_cgroups;
 
 pub use cleanup::leftovers;
 pub use cluster_setup::formation_timeout;
 pub use error::LabError;
-pub use host::{LabCommandOutput, LabHost};
+pub use host_commands::{LabCommandOutput, LabNamespaceHost};
 pub use lab::{Lab, LabNodeStatus, LabStatus, LabTeardownGuard};
 pub use partition::LabLinkSelector;
-pub use process_identity::{LabDaemonState, ProcessId};
+pub use process_identity::{LabDaemonState, PidWithStartTime};
 pub use resource_names::{CLIENT_ADDRESS, CLUSTER_PORT, DEFAULT_LAB, LabName, NODES_MAX, names};
 pub use state_file::{LabConfig, LabDaemonProgram};

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// Identifies one process for its lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessId {
+pub struct PidWithStartTime {
     /// Its id.
     pub pid: i32,
     /// Its start time, in clock ticks since boot.
@@ -50,7 +50,7 @@ pub(crate) struct ProcStat {
     started_ticks: u64,
 }
 
-impl ProcessId {
+impl PidWithStartTime {
     /// The process with this id now.
     pub(crate) fn from_pid(pid: i32) -> Option<Self> {
         stat(pid).map(|stat| Self { pid, started_ticks: stat.started_ticks })
@@ -130,7 +130,7 @@ pub(crate) fn all() -> Vec<i32> {
 }
 
 /// The processes that `root` has started, directly or not, and that still run.
-pub(crate) fn descendants(root: i32) -> Vec<ProcessId> {
+pub(crate) fn descendants(root: i32) -> Vec<PidWithStartTime> {
     let parents: Vec<(i32, i32)> = all().into_iter().filter_map(|pid| Some((pid, stat(pid)?.parent))).collect();
     let mut family = vec![root];
     let mut next = 0;
@@ -138,7 +138,7 @@ pub(crate) fn descendants(root: i32) -> Vec<ProcessId> {
         family.extend(parents.iter().filter(|(_, ppid)| *ppid == parent).map(|(pid, _)| *pid));
         next += 1;
     }
-    family.into_iter().skip(1).filter_map(ProcessId::from_pid).filter(|process| process.is_alive()).collect()
+    family.into_iter().skip(1).filter_map(PidWithStartTime::from_pid).filter(|process| process.is_alive()).collect()
 }
 
 /// The calling process and its ancestors.
@@ -181,8 +181,8 @@ mod tests {
     #[test]
     fn reused_pid_is_not_signalled() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
-        let another = ProcessId { started_ticks: process.started_ticks + 1, ..process };
+        let process = PidWithStartTime::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        let another = PidWithStartTime { started_ticks: process.started_ticks + 1, ..process };
 
         assert!(!another.signal(Signal::KILL), "the wrong process was signalled");
         assert!(process.is_alive());
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn paused_process_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        let process = PidWithStartTime::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
 
         process.signal(Signal::STOP);
         let since = Instant::now();
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn wait_times_out_on_live_process() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        let process = PidWithStartTime::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
 
         assert!(!process.wait(Instant::now() + Duration::from_millis(20)));
 

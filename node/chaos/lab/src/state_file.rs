@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::LabError,
     partition::LinkCut,
-    process_identity::ProcessId,
+    process_identity::PidWithStartTime,
     resource_names::{self, LabName},
 };
 
@@ -54,7 +54,7 @@ pub(crate) struct LabState {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LabNodeRecord {
     pub(crate) number: u8,
-    pub(crate) process: Option<ProcessId>,
+    pub(crate) process: Option<PidWithStartTime>,
     /// Overrides the lab's daemon on this node.
     #[serde(default)]
     pub(crate) daemon: Option<LabDaemonProgram>,

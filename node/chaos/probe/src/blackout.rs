@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     instrument::{ProbeInstrument, TOTAL},
     longest_gap::{LongestGapTracker, milliseconds},
-    threads::{ProbeShared, ProbeThreads},
+    threads::{ProbeThreads, SharedProbeState},
 };
 
 /// Number of recent datagrams for which duplicates are detected.
@@ -203,7 +203,7 @@ impl ProbeInstrument for BlackoutProbe {
     }
 }
 
-fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutProbeState>) {
+fn send(socket: &UdpSocket, interval: Duration, state: &SharedProbeState<BlackoutProbeState>) {
     let mut due = Instant::now();
     for probe in 1_u64.. {
         if state.is_stopped() {
@@ -217,7 +217,7 @@ fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutProb
     }
 }
 
-fn receive(socket: &UdpSocket, state: &ProbeShared<BlackoutProbeState>) {
+fn receive(socket: &UdpSocket, state: &SharedProbeState<BlackoutProbeState>) {
     let mut buffer = [0; ANSWER_BYTES_MAX];
     while !state.is_stopped() {
         // A timeout, or the echo of a refused datagram: neither is an answer.

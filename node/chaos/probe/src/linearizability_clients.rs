@@ -17,7 +17,7 @@ use crate::{
     guest_connection::{GuestProbeConnection, RETRY_PAUSE, unexpected_response},
     instrument::{ProbeInstrument, TOTAL},
     linearizability::RegisterHistories,
-    threads::{ProbeShared, ProbeThreads},
+    threads::{ProbeThreads, SharedProbeState},
 };
 
 /// Number of shared values. Few, to force contention.
@@ -29,7 +29,7 @@ const NO_KEY: &str = "ERR no such key";
 
 /// The load: its target and its rate.
 #[derive(Clone, Copy, Debug)]
-pub struct RegisterProbeOptions {
+pub struct LinearizabilityOptions {
     /// The guest's TCP port.
     pub target: SocketAddr,
     /// Clients at the same time.
@@ -44,7 +44,7 @@ pub struct RegisterProbeOptions {
 
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RegisterProbeReport {
+pub struct LinearizabilityReport {
     /// The window's name.
     pub window: String,
     /// Responses checked.
@@ -55,58 +55,58 @@ pub struct RegisterProbeReport {
 
 /// The running instrument. Dropping it stops its clients, too.
 #[derive(Debug)]
-pub struct RegisterProbe(ProbeThreads<RegisterProbeState>);
+pub struct LinearizabilityProbe(ProbeThreads<LinearizabilityCallLog>);
 
 /// All calls of all clients.
 #[derive(Debug, Default)]
-struct RegisterProbeState {
+struct LinearizabilityCallLog {
     histories: RegisterHistories,
-    total: RegisterProbeReport,
+    total: LinearizabilityReport,
 }
 
-impl RegisterProbeState {
-    fn close_window(&mut self, name: &str) -> RegisterProbeReport {
+impl LinearizabilityCallLog {
+    fn close_window(&mut self, name: &str) -> LinearizabilityReport {
         let (answers, misfits) = self.histories.check();
         self.total.answers += answers;
         self.total.misfits.extend(misfits.iter().cloned());
-        RegisterProbeReport { window: name.to_owned(), answers, misfits }
+        LinearizabilityReport { window: name.to_owned(), answers, misfits }
     }
 }
 
-impl RegisterProbe {
+impl LinearizabilityProbe {
     /// Starts the clients. They try until the guest answers.
     #[must_use]
-    pub fn start(options: RegisterProbeOptions) -> Self {
-        let mut clients = ProbeThreads::new(RegisterProbeState::default());
+    pub fn start(options: LinearizabilityOptions) -> Self {
+        let mut clients = ProbeThreads::new(LinearizabilityCallLog::default());
         for number in 0..options.clients {
-            clients.spawn(move |state| RegisterProbeClient { options, number, state }.run());
+            clients.spawn(move |state| LinearizabilityClient { options, number, state }.run());
         }
         Self(clients)
     }
 }
 
-impl ProbeInstrument for RegisterProbe {
-    type Report = RegisterProbeReport;
+impl ProbeInstrument for LinearizabilityProbe {
+    type Report = LinearizabilityReport;
 
-    fn mark(&self, name: &str) -> RegisterProbeReport {
+    fn mark(&self, name: &str) -> LinearizabilityReport {
         self.0.lock().close_window(name)
     }
 
-    fn finish(mut self) -> RegisterProbeReport {
+    fn finish(mut self) -> LinearizabilityReport {
         self.0.stop();
         let mut state = self.0.lock();
         state.close_window("rest");
-        RegisterProbeReport { window: TOTAL.to_owned(), ..state.total.clone() }
+        LinearizabilityReport { window: TOTAL.to_owned(), ..state.total.clone() }
     }
 }
 
-struct RegisterProbeClient<'a> {
-    options: RegisterProbeOptions,
+struct LinearizabilityClient<'a> {
+    options: LinearizabilityOptions,
     number: usize,
-    state: &'a ProbeShared<RegisterProbeState>,
+    state: &'a SharedProbeState<LinearizabilityCallLog>,
 }
 
-impl RegisterProbeClient<'_> {
+impl LinearizabilityClient<'_> {
     fn run(&self) {
         while !self.state.is_stopped() {
             // An unanswered request may still apply, so a reconnect counts as a new client.

@@ -17,7 +17,7 @@ use pollux_probe::{
     guest_connection::GuestProbeConnection,
     instrument::run_interactive,
     ledger::{AckLedgerOptions, AckLedgerProbe},
-    linearizability_clients::{RegisterProbe, RegisterProbeOptions},
+    linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe},
     output_commit::early_frames,
     split_brain::{SplitBrainSampler, SplitBrainWatchedNode},
 };
@@ -172,7 +172,7 @@ fn run(command: ProbeSubcommand) -> Result<ExitCode> {
             measure(AckLedgerProbe::start(AckLedgerOptions { target, connections, requests_per_second: rate, timeout }))
         }
         ProbeSubcommand::Registers { tcp, clients, rate, patience_s } => {
-            measure(RegisterProbe::start(RegisterProbeOptions {
+            measure(LinearizabilityProbe::start(LinearizabilityOptions {
                 target: tcp,
                 clients: clients.into(),
                 requests_per_second: rate,

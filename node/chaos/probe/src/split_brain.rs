@@ -32,7 +32,7 @@ use crate::{
     instrument::{ProbeInstrument, TOTAL},
     interface_counters,
     longest_gap::{LongestGapTracker, milliseconds},
-    threads::{ProbeShared, ProbeThreads},
+    threads::{ProbeThreads, SharedProbeState},
 };
 
 /// Shortest time after which a replaced owner may be the owner again.
@@ -226,7 +226,7 @@ impl ProbeInstrument for SplitBrainSampler {
     }
 }
 
-fn watch(mut tables: Vec<NetnsInterfaceCounters>, interval: Duration, tracker: &ProbeShared<SplitBrainDetector>) {
+fn watch(mut tables: Vec<NetnsInterfaceCounters>, interval: Duration, tracker: &SharedProbeState<SplitBrainDetector>) {
     let mut buffer = vec![0; TABLE_BYTES_MAX];
     let mut due = Instant::now();
     while !tracker.is_stopped() {

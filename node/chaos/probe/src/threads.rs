@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// State shared by an instrument's threads, with a stop flag.
 #[derive(Debug)]
-pub(crate) struct ProbeShared<T> {
+pub(crate) struct SharedProbeState<T> {
     state: Mutex<T>,
     is_stopped: AtomicBool,
 }
@@ -20,11 +20,11 @@ pub(crate) struct ProbeShared<T> {
 /// The threads. Dropping this stops them, too.
 #[derive(Debug)]
 pub(crate) struct ProbeThreads<T> {
-    shared: Arc<ProbeShared<T>>,
+    shared: Arc<SharedProbeState<T>>,
     running: Vec<JoinHandle<()>>,
 }
 
-impl<T> ProbeShared<T> {
+impl<T> SharedProbeState<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.state.lock()
     }
@@ -38,7 +38,7 @@ impl<T> ProbeShared<T> {
 impl<T> ProbeThreads<T> {
     /// No thread yet.
     pub(crate) fn new(state: T) -> Self {
-        let state = ProbeShared { state: Mutex::new(state), is_stopped: AtomicBool::new(false) };
+        let state = SharedProbeState { state: Mutex::new(state), is_stopped: AtomicBool::new(false) };
         Self { shared: Arc::new(state), running: Vec::new() }
     }
 
@@ -56,7 +56,7 @@ impl<T> ProbeThreads<T> {
 }
 
 impl<T: Send + 'static> ProbeThreads<T> {
-    pub(crate) fn spawn(&mut self, work: impl FnOnce(&ProbeShared<T>) + Send + 'static) {
+    pub(crate) fn spawn(&mut self, work: impl FnOnce(&SharedProbeState<T>) + Send + 'static) {
         let state = Arc::clone(&self.shared);
         self.running.push(thread::spawn(move || work(&state)));
     }

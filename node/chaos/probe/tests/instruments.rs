@@ -13,7 +13,7 @@ use pollux_probe::{
     guest_connection::GuestProbeConnection,
     instrument::{ProbeInstrument, run_interactive},
     ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
-    linearizability_clients::{RegisterProbe, RegisterProbeOptions},
+    linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe},
 };
 
 fn ledger(guest: &FakeGuest) -> AckLedgerProbe {
@@ -116,13 +116,19 @@ fn dead_guest_times_out_with_unverified_values() {
     assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
 }
 
-fn registers(guest: &FakeGuest) -> RegisterProbe {
+fn registers(guest: &FakeGuest) -> LinearizabilityProbe {
     let (target, timeout, since) = (guest.tcp, Duration::from_secs(2), Instant::now());
-    RegisterProbe::start(RegisterProbeOptions { target, clients: 4, requests_per_second: 1000, timeout, since })
+    LinearizabilityProbe::start(LinearizabilityOptions {
+        target,
+        clients: 4,
+        requests_per_second: 1000,
+        timeout,
+        since,
+    })
 }
 
 /// Waits for this many responses, and returns the linearizability violations.
-fn await_responses(registers: &RegisterProbe, wanted: u64) -> Vec<String> {
+fn await_responses(registers: &LinearizabilityProbe, wanted: u64) -> Vec<String> {
     let deadline = Instant::now() + Duration::from_secs(20);
     let (mut received, mut violations) = (0, Vec::new());
     while received < wanted {

@@ -11,7 +11,7 @@ use crate::{
         inventory::ClusterInventory,
     },
     judge::record::{ChaosRunRecord, WatchedVmRecord},
-    lab::guests::{GUESTS, LabGuestProtection, guests, node},
+    lab::guest_definitions::{GUESTS, LabGuestProtection, guests, node},
     scenario::scenario_file::ScenarioFaultEntry,
 };
 

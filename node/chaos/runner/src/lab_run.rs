@@ -15,13 +15,13 @@ use crate::{
         verdict::{ChaosRuleViolation, VerdictRule, judge_round},
     },
     lab::{
-        guests::{LabGuest, guests, node},
-        testbed::{ChaosTestbed, TestbedConfig},
+        guest_definitions::{LabGuest, guests, node},
+        lab_setup::{ChaosTestbed, TestbedConfig},
     },
     observe::guest_monitor::GuestProbeSet,
     output::{evidence, stats::ChaosStats},
     round,
-    scenario::schedule::{FaultSchedule, FaultScript, NextFaultRound},
+    scenario::schedule::{FaultSchedule, NextFaultRound, ScenarioPlayback},
 };
 
 /// Labs in a row that did not come up; then the run ends. One is enough if none ever did.
@@ -114,7 +114,7 @@ impl LabChaosRun<'_> {
     fn is_over(&self) -> bool {
         let is_late = self.plan.time.is_some_and(|time| self.log.started.elapsed() >= time);
         let is_broken = || self.log.record.rounds.iter().any(|round| !self.violations_in(round).is_empty());
-        let is_finished = self.schedule.script().is_some_and(FaultScript::is_finished);
+        let is_finished = self.schedule.script().is_some_and(ScenarioPlayback::is_finished);
         is_finished || is_late || self.interrupt.is_set() || self.plan.stop && is_broken()
     }
 
@@ -123,7 +123,7 @@ impl LabChaosRun<'_> {
         if self.interrupt.is_set() {
             self.log.record.stopped = Some("interrupted".to_owned());
         }
-        let record = self.log.close(self.schedule.script().map_or(0, FaultScript::remaining));
+        let record = self.log.close(self.schedule.script().map_or(0, ScenarioPlayback::remaining));
         FinishedChaosRun { record, stats: self.stats, schedule: self.schedule }
     }
 

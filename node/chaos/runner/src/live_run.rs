@@ -51,7 +51,7 @@ use crate::{
     observe::reachability_prober::{self, ReachabilityProbeError},
     scenario::{
         scenario_file::{CanaryVmSpec, FaultTarget, ScenarioFaultEntry, ScenarioFile},
-        schedule::{FaultScript, NextFaultRound},
+        schedule::{NextFaultRound, ScenarioPlayback},
     },
 };
 
@@ -84,7 +84,7 @@ pub struct RealHostChaosRun {
     /// The scenario as it was written.
     file: ScenarioFile,
     /// The same as it is played.
-    script: FaultScript,
+    script: ScenarioPlayback,
     /// Names of the nodes.
     nodes: Vec<String>,
     /// VMs that are watched.
@@ -146,7 +146,7 @@ impl RealHostChaosRun {
             file.canaries.iter().map(|canary| WatchedVmRecord { name: canary.name(), protection: canary.protection });
         let vms: Vec<WatchedVmRecord> = watched.chain(canaries).collect();
         let nodes: Vec<String> = snapshot.cluster.nodes.iter().map(|node| node.name.clone()).collect();
-        let script = FaultScript::new(file.clone(), seed, &nodes, &vms).with_replay_options(config.options());
+        let script = ScenarioPlayback::new(file.clone(), seed, &nodes, &vms).with_replay_options(config.options());
         let RealHostChaosConfig { program, accept, without, guest, .. } = config;
         let constraints = FaultConstraints { accept, without, endpoint: endpoints.sole_node().map(str::to_owned) };
         Ok(Self { endpoints, constraints, program, guest, file, script, nodes, vms })
@@ -242,7 +242,7 @@ impl RealHostChaosRun {
         time: Option<Duration>,
         print: &dyn Fn(&str),
         interrupt: &CancellationFlag,
-    ) -> Result<(ChaosRunRecord, FaultScript), ApiError> {
+    ) -> Result<(ChaosRunRecord, ScenarioPlayback), ApiError> {
         let begun = RealHostChaosRunner::start(self, print, interrupt);
         let mut runner = begun.map_err(|error| ApiError::internal(format!("cannot watch the VMs: {error}")))?;
         runner.create_canaries()?;

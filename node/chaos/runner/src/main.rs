@@ -12,9 +12,9 @@ use pollux_chaos::{
         verdict::{ChaosVerdict, judge},
     },
     lab::{
+        guest_definitions::{GUESTS, PROTECTED_GUESTS},
         guest_hardware_variants,
-        guests::{GUESTS, PROTECTED_GUESTS},
-        testbed::TestbedConfig,
+        lab_setup::TestbedConfig,
     },
     lab_run::{LabChaosRunPlan, run},
     output::{report, run_files},

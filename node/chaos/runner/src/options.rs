@@ -10,14 +10,14 @@ use clap::Args;
 
 use crate::{
     cluster::inventory::ClusterInventory,
-    lab::{guests::guests, testbed::TestbedConfig},
+    lab::{guest_definitions::guests, lab_setup::TestbedConfig},
     lab_run::{LabChaosRunPlan, nodes_and_vms},
     live_run,
     output::evidence::unused_dir,
     scenario::{
         operator_job::OperatorJobKind,
         scenario_file::{ScenarioFile, ScenarioParseError},
-        schedule::{FaultSchedule, FaultScript, find_incompatibility},
+        schedule::{FaultSchedule, ScenarioPlayback, find_incompatibility},
         targeting::kind_of,
     },
 };
@@ -123,7 +123,7 @@ impl ChaosRunOptions {
             nodes: NODES,
             pools_dir: POOLS_DIR.into(),
             busy: false,
-            vms: crate::lab::guests::PROTECTED_GUESTS,
+            vms: crate::lab::guest_definitions::PROTECTED_GUESTS,
             snapshots,
             hardware: Vec::new(),
         };
@@ -143,7 +143,7 @@ impl ChaosRunOptions {
         let (time, out) = (self.time_for(&file), self.out_for(seed));
         let plan =
             LabChaosRunPlan { config, time, seed, limits: file.within, out, stop: self.fail_fast, verbose: false };
-        Ok((plan, FaultSchedule::FaultScript(Box::new(FaultScript::new(file, seed, &nodes, &vms).in_lab()))))
+        Ok((plan, FaultSchedule::FaultScript(Box::new(ScenarioPlayback::new(file, seed, &nodes, &vms).in_lab()))))
     }
 
     /// The configuration, scenario and seed of a run on real hosts. `program` is `pollux`, `socket` the path of a

@@ -8,8 +8,8 @@ use std::{
 use crate::{
     cluster::inventory::{ClusterInventory, EXTRA_VOLUME, split_args, to_args},
     inject::{
+        active_lab_fault::{ActiveLabFault, FaultOutcome, inject},
         cli_outcome::CliRunOutcome,
-        injection::{ActiveLabFault, FaultOutcome, inject},
         operator_jobs::{self, OperatorCommandError, OperatorJobResult},
         recovery_wait,
     },
@@ -18,7 +18,7 @@ use crate::{
         operator_actions::{OperatorAction, OperatorImpact},
         record::{FaultRoundRecord, PostFaultRecoveryResult},
     },
-    lab::testbed::ChaosTestbed,
+    lab::lab_setup::ChaosTestbed,
     observe::guest_monitor::GuestObservations,
     output::formatting::whole_ms,
     scenario::{generator::PlannedFaultRound, operator_job::OperatorJobKind},

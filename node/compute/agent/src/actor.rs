@@ -14,17 +14,17 @@
 
 mod handle;
 mod lockstep;
+mod lockstep_hotplug;
 mod pair_change;
 mod proposals;
-mod standby_rebuild;
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::PeerAddress;
 use pollux_replication::{
-    ConsoleLog, ExpectedSource, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch,
-    ReplicationServices, ReplicationSink, STREAMS, STREAMS_MAX, SourceParams, refuse,
+    ConsoleLog, ExpectedSourceSession, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch,
+    ReplicationServices, ReplicationSink, ReplicationSourceParams, STREAMS, STREAMS_MAX, refuse,
 };
 use pollux_state::{
     AppliedState as Applied, UnixMs,
@@ -35,7 +35,7 @@ use pollux_state::{
 };
 use pollux_vm::{
     GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
-    VmReplicatedStateView,
+    VmReplicatedState,
     events_and_effects::MigrationProgress,
     migration_messages::{ControlStreamHeader, StandbyDevices},
 };
@@ -49,7 +49,7 @@ use tracing::{Instrument, Span};
 use super::{
     DECISION_TIMEOUT_MS, KEEP_GUEST_TIMEOUT_MS, VmActorSharedContext,
     hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest},
-    machine_worker::{MachineJob, MachineWorker},
+    hypervisor_worker::{HypervisorJob, HypervisorWorker},
     migration_pause_timer::MigrationPauseTimer,
     never_ran_markers::GuestNeverRanMarkers,
     outage_timer::OutageTimer,
@@ -88,7 +88,7 @@ pub(super) struct VmActor {
     guest: watch::Sender<Option<Arc<dyn Guest>>>,
     /// The console output up to the end of the machine; the next machine continues it.
     log: watch::Sender<ConsoleLog>,
-    worker: MachineWorker,
+    worker: HypervisorWorker,
     proposals: HashMap<VmEffectTicket, CancellationToken>,
     /// The read in progress; a newer one replaces it.
     pending_read: CancellationToken,
@@ -143,7 +143,7 @@ impl VmActor {
             failed_takeover: taken.map(|taken| taken.op).filter(|op| shared.markers.takeover_never_ran(vm, *op)),
         };
         let (log, log_rx) = watch::channel(left.map_or_else(ConsoleLog::default, |left| left.log));
-        let worker = MachineWorker::start(shared.host.clone(), applied.clone(), sender.clone(), &shared.tasks);
+        let worker = HypervisorWorker::start(shared.host.clone(), applied.clone(), sender.clone(), &shared.tasks);
         let leader = shared.log.leader();
         let (reporter, reports) = mpsc::channel(MAILBOX_CAPACITY);
         let actor = Self {
@@ -435,7 +435,7 @@ impl VmActor {
                 self.outage.on_unowned(outage.map(|outage| outage.silence));
             }
         }
-        let view = VmReplicatedStateView::from_state(&applied.state, applied.applied, self.vm);
+        let view = VmReplicatedState::from_state(&applied.state, applied.applied, self.vm);
         // A guest that is about to be kept is discarded only when its machine stops.
         if !self.keep_requested {
             self.discard_kept_guest();
@@ -449,7 +449,7 @@ impl VmActor {
             return;
         }
         let (applied, node) = (self.applied.borrow().clone(), self.me.node);
-        let seen = VmReplicatedStateView::from_state(&applied.state, applied.applied, self.vm).vm;
+        let seen = VmReplicatedState::from_state(&applied.state, applied.applied, self.vm).vm;
         let can_resume =
             |left: &Generation| seen.as_ref().is_some_and(|seen| seen.kept_generation(*left, node).is_some());
         if self.kept_generation.take_if(|left| !can_resume(left)).is_some() {
@@ -494,7 +494,7 @@ impl VmActor {
         }
         let resumed = event == VmEvent::Resumed;
         let before = self.core.activity();
-        let is_arriving = |view: &VmReplicatedStateView| {
+        let is_arriving = |view: &VmReplicatedState| {
             view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::Arriving { .. }))
         };
         let switched =
@@ -545,18 +545,18 @@ impl VmActor {
             VmEffect::RestoreKept { generation } => self.launch(GuestInitialState::Kept, generation).await,
             VmEffect::Keep { generation } => {
                 (self.kept_generation, self.keep_requested) = (Some(generation), true);
-                self.worker.queue(MachineJob::Keep(generation)).await;
+                self.worker.queue(HypervisorJob::Keep(generation)).await;
             }
             VmEffect::Discard => {
                 self.disconnect("the machine is stopping");
-                self.worker.queue(MachineJob::Destroy).await;
+                self.worker.queue(HypervisorJob::Destroy).await;
             }
             VmEffect::PowerButton => self.worker.press_power_button(),
-            VmEffect::FlushDisks => self.worker.queue(MachineJob::FlushDisks).await,
-            VmEffect::Pause => self.worker.queue(MachineJob::Pause).await,
-            VmEffect::Throttle { percent } => self.worker.queue(MachineJob::Throttle(percent)).await,
+            VmEffect::FlushDisks => self.worker.queue(HypervisorJob::FlushDisks).await,
+            VmEffect::Pause => self.worker.queue(HypervisorJob::Pause).await,
+            VmEffect::Throttle { percent } => self.worker.queue(HypervisorJob::Throttle(percent)).await,
             VmEffect::Resume { generation } => {
-                self.worker.queue(MachineJob::Resume(generation, self.core.confirming_ticket())).await;
+                self.worker.queue(HypervisorJob::Resume(generation, self.core.confirming_ticket())).await;
             }
             VmEffect::Unlock => {
                 if let (Some(guest), Some(proof)) = (self.guest(), self.core.confirming_ticket()) {
@@ -569,7 +569,7 @@ impl VmActor {
                     guest.close_gate().await;
                 }
             }
-            VmEffect::Announce => self.worker.queue(MachineJob::Announce).await,
+            VmEffect::Announce => self.worker.queue(HypervisorJob::Announce).await,
             VmEffect::Propose { ticket, command } => self.propose(ticket, command),
             VmEffect::Withdraw { ticket } => {
                 if let Some(ask) = self.proposals.remove(&ticket) {
@@ -594,10 +594,10 @@ impl VmActor {
                 if let Err(error) = self.shared.markers.mark_never_ran(self.vm, op) {
                     tracing::warn!(%op, %error, "cannot write the standby's never-ran marker");
                 }
-                self.admit(ExpectedSource { vm: self.vm, op, from, generation }, ReplicationSink::new);
+                self.admit(ExpectedSourceSession { vm: self.vm, op, from, generation }, ReplicationSink::new);
             }
             VmEffect::Load => match self.device_state() {
-                Some((state, since)) => self.worker.queue(MachineJob::Load(state, since)).await,
+                Some((state, since)) => self.worker.queue(HypervisorJob::Load(state, since)).await,
                 None => self.fail_later(VmEvent::LoadFailed("the device state is missing".into())),
             },
             VmEffect::CommitToRun { op } => {
@@ -622,7 +622,7 @@ impl VmActor {
                 }
             }
             VmEffect::AdmitPair { op, from, generation } => {
-                self.admit(ExpectedSource { vm: self.vm, op, from, generation }, ReplicationSink::for_pair);
+                self.admit(ExpectedSourceSession { vm: self.vm, op, from, generation }, ReplicationSink::for_pair);
             }
             VmEffect::Prepare { op, to, generation, bandwidth } => {
                 self.prepare_successor(op, to, generation, bandwidth)
@@ -708,7 +708,7 @@ impl VmActor {
         let (events, reports) = mpsc::channel(GUEST_EVENTS_MAX);
         let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::feature_level::OFFLOADS_SINCE;
         let request = Box::new(GuestLaunchRequest { vm: self.vm, spec, generation, from, offloads, events });
-        self.worker.queue(MachineJob::Launch { number: self.machine, devices, request, reports }).await;
+        self.worker.queue(HypervisorJob::Launch { number: self.machine, devices, request, reports }).await;
     }
 
     fn connect(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
@@ -720,7 +720,7 @@ impl VmActor {
     }
 
     /// The parameters of a session with `to`; `None` if it cannot begin, which is reported to the core.
-    fn source_params(&self, op: OpId, to: Owner, generation: Generation) -> Option<SourceParams> {
+    fn source_params(&self, op: OpId, to: Owner, generation: Generation) -> Option<ReplicationSourceParams> {
         let Some(guest) = self.guest() else {
             self.fail_later(VmEvent::SessionLost("the machine is gone".into()));
             return None;
@@ -740,14 +740,20 @@ impl VmActor {
             traces: None,
         };
         let to = PeerAddress { node: to.node, address };
-        Some(SourceParams { services: self.shared.services(), guest, header, to, events: self.reporter.clone() })
+        Some(ReplicationSourceParams {
+            services: self.shared.services(),
+            guest,
+            header,
+            to,
+            events: self.reporter.clone(),
+        })
     }
 
     /// Begins a session with a new sink, and gives it the streams that came early.
     fn admit(
         &mut self,
-        expected: ExpectedSource,
-        sink: impl FnOnce(ReplicationServices, ExpectedSource, mpsc::Sender<VmEvent>) -> ReplicationSink,
+        expected: ExpectedSourceSession,
+        sink: impl FnOnce(ReplicationServices, ExpectedSourceSession, mpsc::Sender<VmEvent>) -> ReplicationSink,
     ) {
         self.begin_session();
         self.sink = Some(sink(self.shared.services(), expected, self.reporter.clone()));

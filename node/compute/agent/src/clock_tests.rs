@@ -5,10 +5,10 @@ use std::cell::Cell;
 use pollux_state::{
     Outcome,
     id::{Generation, Incarnation, NodeId, Owner, VmId},
-    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, Protection, VmOwnershipPhase, VmStopCause},
 };
 use pollux_vm::{
-    Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEvent, VmReplicatedStateView, VmTimeouts,
+    Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEvent, VmReplicatedState, VmTimeouts,
     replicated_state_view::VmRecord,
 };
 use tokio::time::advance;
@@ -66,8 +66,8 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
     let seen = VmRecord {
         ready: true,
         generation: Generation(4),
-        phase: VmOwnershipPhase::Stopped { cause: StopCause::Operator },
-        desired: DesiredState::Running,
+        phase: VmOwnershipPhase::Stopped { cause: VmStopCause::Operator },
+        desired: DesiredVmState::Running,
         home: me.node,
         autostart: true,
         failed_starts: 0,
@@ -86,7 +86,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         may_resign: true,
         owner_incarnation: None,
     };
-    let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedStateView { index: 100, vm: Some(seen) }));
+    let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedState { index: 100, vm: Some(seen) }));
     let [VmEffect::Propose { ticket, .. }] = asked[..] else { panic!("no claim: {asked:?}") };
     let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: Outcome::Owned(Generation(5)) };
     let launched = core.on(clock.now(), answer);

@@ -22,7 +22,7 @@ pub struct ConsoleHandle {
 }
 
 /// Counts an attached console for as long as it exists.
-pub struct ConsoleAttachGuard {
+pub struct ConsoleClientCountGuard {
     count: Arc<watch::Sender<u64>>,
 }
 
@@ -60,24 +60,24 @@ impl ConsoleHandle {
 
     /// Counts one more attached console; `None` if the limit is reached.
     #[must_use]
-    pub fn attach(&self) -> Option<ConsoleAttachGuard> {
+    pub fn attach(&self) -> Option<ConsoleClientCountGuard> {
         Self::admit(self.handle.attached.clone())
     }
 
     /// The same for a viewer of its screen.
     #[must_use]
-    pub fn attach_viewer(&self) -> Option<ConsoleAttachGuard> {
+    pub fn attach_viewer(&self) -> Option<ConsoleClientCountGuard> {
         Self::admit(self.handle.viewers.clone())
     }
 
-    fn admit(count: Arc<watch::Sender<u64>>) -> Option<ConsoleAttachGuard> {
+    fn admit(count: Arc<watch::Sender<u64>>) -> Option<ConsoleClientCountGuard> {
         let admitted = count.send_if_modified(|count| {
             let admitted = *count < CONSOLES_MAX;
             *count += u64::from(admitted);
             admitted
         });
         // Create no guard on refusal: dropping it would free a slot.
-        admitted.then(|| ConsoleAttachGuard { count })
+        admitted.then(|| ConsoleClientCountGuard { count })
     }
 
     /// The number of attached consoles.
@@ -93,7 +93,7 @@ impl ConsoleHandle {
     }
 }
 
-impl Drop for ConsoleAttachGuard {
+impl Drop for ConsoleClientCountGuard {
     fn drop(&mut self) {
         self.count.send_modify(|count| *count = count.saturating_sub(1));
     }

@@ -37,13 +37,13 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps a guest paused until dropped, or until its time limit.
 #[derive(Debug)]
-pub struct QuiesceGuard {
+pub struct GuestQuiesceGuard {
     resume: oneshot::Sender<()>,
     resumed: oneshot::Receiver<Duration>,
     frozen: bool,
 }
 
-impl QuiesceGuard {
+impl GuestQuiesceGuard {
     /// True if its file systems are frozen, in addition to its vCPUs being paused.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
@@ -147,7 +147,7 @@ impl VmActorRegistry {
     ///
     /// # Errors
     /// If the guest cannot be quiesced. It then runs as before.
-    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<QuiesceGuard, VmRequestError> {
+    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<GuestQuiesceGuard, VmRequestError> {
         let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmRequestError::NotReady)?;
         let guard = lock_quiesce(lock).await?;
         let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
@@ -171,7 +171,7 @@ async fn halt(
     guest: Arc<dyn Guest>,
     guard: OwnedMutexGuard<()>,
     time: Duration,
-) -> Result<QuiesceGuard, VmRequestError> {
+) -> Result<GuestQuiesceGuard, VmRequestError> {
     let (paused_tx, paused_rx) = oneshot::channel();
     let (resume, resume_rx) = oneshot::channel::<()>();
     let (resumed_tx, resumed_rx) = oneshot::channel();
@@ -202,7 +202,7 @@ async fn halt(
     // A separate task: the guest must resume even if the caller is cancelled.
     tasks.spawn(work.in_current_span());
     let frozen = paused_rx.await.map_err(|_| VmRequestError::ShuttingDown)??;
-    Ok(QuiesceGuard { resume, resumed: resumed_rx, frozen })
+    Ok(GuestQuiesceGuard { resume, resumed: resumed_rx, frozen })
 }
 
 #[cfg(test)]

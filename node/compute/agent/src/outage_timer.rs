@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use pollux_state::failover_history::{HaRestartTiming, OutageBreakdown};
+use pollux_state::failover_history::{MeasuredHaRestartDelays, OutageBreakdown};
 use tokio::time::{Instant, timeout};
 
 use super::hypervisor_traits::Guest;
@@ -24,12 +24,12 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) struct OutageTimer {
     /// When this secondary lost the owner, and how long that had been unresponsive.
     lost: Option<(Instant, Option<u32>)>,
-    decided: Option<FailoverDecision>,
+    decided: Option<FailoverAssignment>,
 }
 
 /// The VM was assigned to this node.
 #[derive(Debug, Clone, Copy)]
-struct FailoverDecision {
+struct FailoverAssignment {
     at: Instant,
     boots: bool,
     parts: OutageBreakdown,
@@ -47,38 +47,38 @@ impl OutageTimer {
             && owns
         {
             let parts = OutageBreakdown { noticed_ms, decided_ms: ms(at.elapsed()), ..OutageBreakdown::default() };
-            self.decided = Some(FailoverDecision { at: Instant::now(), boots: false, parts });
+            self.decided = Some(FailoverAssignment { at: Instant::now(), boots: false, parts });
         }
     }
 
     /// The VM has no owner. `silence` is the leader's measurement, if this node is to restart the VM of an unresponsive
     /// host.
-    pub(super) fn on_unowned(&mut self, silence: Option<HaRestartTiming>) {
-        let decided = |HaRestartTiming { noticed_ms, decided_ms }| {
+    pub(super) fn on_unowned(&mut self, silence: Option<MeasuredHaRestartDelays>) {
+        let decided = |MeasuredHaRestartDelays { noticed_ms, decided_ms }| {
             let parts = OutageBreakdown { noticed_ms: Some(noticed_ms), decided_ms, ..OutageBreakdown::default() };
-            FailoverDecision { at: Instant::now(), boots: true, parts }
+            FailoverAssignment { at: Instant::now(), boots: true, parts }
         };
         // A first attempt to start it belongs to the outage.
         self.decided = self.decided.filter(|it| it.boots && silence.is_some()).or_else(|| silence.map(decided));
     }
 
     /// The guest is running. `None` if that ends no outage.
-    pub(super) fn on_resumed(&mut self) -> Option<PendingOutage> {
-        let FailoverDecision { at, boots, mut parts } = self.decided.take()?;
+    pub(super) fn on_resumed(&mut self) -> Option<OutageAwaitingTraffic> {
+        let FailoverAssignment { at, boots, mut parts } = self.decided.take()?;
         parts.started_ms = ms(at.elapsed());
-        Some(PendingOutage { since: Instant::now(), boots, parts })
+        Some(OutageAwaitingTraffic { since: Instant::now(), boots, parts })
     }
 }
 
 /// An outage whose guest runs again, but has not sent a frame yet.
 #[derive(Debug)]
-pub(super) struct PendingOutage {
+pub(super) struct OutageAwaitingTraffic {
     since: Instant,
     boots: bool,
     parts: OutageBreakdown,
 }
 
-impl PendingOutage {
+impl OutageAwaitingTraffic {
     /// Waits until the outage is over. `None` if an expected first frame never came.
     pub(super) async fn wait_for_end(self, guest: &dyn Guest, has_nic: bool) -> Option<OutageBreakdown> {
         let Self { since, boots, parts } = self;
@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_restart_is_measured_from_its_first_attempt() {
-        let silence = Some(HaRestartTiming { noticed_ms: 3_100, decided_ms: 700 });
+        let silence = Some(MeasuredHaRestartDelays { noticed_ms: 3_100, decided_ms: 700 });
         let mut timer = OutageTimer::default();
         timer.on_unowned(None);
         timer.on_unowned(silence);

@@ -27,7 +27,7 @@ pub trait VmPlatform: GuestLauncher {
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>);
 
     /// Enables keeping guests for the next incarnation, and adopts those that an earlier one kept.
-    async fn enable_kept_guests(&self, config: KeptGuestConfig) -> std::io::Result<()>;
+    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> std::io::Result<()>;
 
     /// True if guests can be kept for the next incarnation.
     fn can_keep_guests(&self) -> bool;
@@ -54,7 +54,7 @@ pub trait VmPlatform: GuestLauncher {
 }
 
 /// The storage of guests kept for the next incarnation, and the conditions for resuming them.
-pub struct KeptGuestConfig {
+pub struct KeptGuestStoreConfig {
     /// The directory with their metadata.
     pub dir: PathBuf,
     /// The current boot of this host.

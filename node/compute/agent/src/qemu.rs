@@ -1,6 +1,6 @@
 //! QEMU guests: the memory, machine and NICs of one VM, for its actor's worker.
 //!
-//! [`QemuHost`] belongs to the daemon and launches each [`QemuGuest`]. The worker owns and destroys the guest;
+//! [`QemuGuestLauncher`] belongs to the daemon and launches each [`QemuGuest`]. The worker owns and destroys the guest;
 //! migration sessions borrow it. Its parts do not know each other; only this module coordinates them.
 
 mod clock_drift;
@@ -61,13 +61,13 @@ pub use firmware::FirmwareError;
 pub use uid_range::QemuUidRange;
 
 /// Creates QEMU guests.
-pub struct QemuHost {
-    factory: Arc<MachineFactory>,
+pub struct QemuGuestLauncher {
+    factory: Arc<QemuMachineFactory>,
     pub(super) probe_cache: ProbeCache,
 }
 
 /// The node-wide resources needed to create machines.
-struct MachineFactory {
+struct QemuMachineFactory {
     spawner: QemuSpawner,
     binary: PathBuf,
     accelerator: Accelerator,
@@ -113,7 +113,7 @@ impl QemuGuestRegistry {
     }
 }
 
-impl QemuHost {
+impl QemuGuestLauncher {
     /// Starts the thread that spawns every QEMU. If the daemon is root, the QEMU of each VM runs as a user of its own
     /// from `users`. Each has a control group of its own in the one called `group`; processes that an earlier
     /// incarnation left there are ended. The UEFI firmware comes from the directory `firmware`, if it exists.
@@ -130,7 +130,7 @@ impl QemuHost {
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
         let cgroups = NodeCgroups::open(group);
-        let factory = MachineFactory {
+        let factory = QemuMachineFactory {
             spawner: QemuSpawner::start()?,
             binary,
             accelerator,
@@ -156,7 +156,7 @@ impl QemuHost {
 }
 
 #[async_trait]
-impl GuestLauncher for QemuHost {
+impl GuestLauncher for QemuGuestLauncher {
     async fn launch(&self, mut request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         let factory = &self.factory;
         if request.from != GuestInitialState::Kept {
@@ -197,7 +197,7 @@ impl GuestLauncher for QemuHost {
 /// A kept guest's device state, and when it was paused.
 type KeptDeviceState = (Bytes, Option<Duration>);
 
-impl MachineFactory {
+impl QemuMachineFactory {
     /// Creates a machine on this memory, and loads the kept device state, if any.
     async fn launch(
         self: &Arc<Self>,

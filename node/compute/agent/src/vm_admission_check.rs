@@ -12,7 +12,7 @@ use pollux_state::vm::{Nic, VmSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::qemu::{QemuHost, tpm};
+use super::qemu::{QemuGuestLauncher, tpm};
 
 /// Memory that a VM needs besides its guest's, in MiB: for QEMU, and for the daemon's own data.
 const OVERHEAD_MIB: u64 = 128;
@@ -29,7 +29,7 @@ pub const TPM: &str = "tpm";
 /// Maximum number of cached QEMU probe results.
 const PROBE_CACHE_MAX: usize = 64;
 
-impl QemuHost {
+impl QemuGuestLauncher {
     /// The blockers that prevent a VM with this specification from running here.
     pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
         let mut found = Vec::new();

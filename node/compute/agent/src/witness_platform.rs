@@ -10,7 +10,7 @@ use pollux_state::{node::HostInfo, vm::VmSpec};
 
 use super::{
     hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher, VolumeProvider},
-    platform::{KeptGuestConfig, VmPlatform},
+    platform::{KeptGuestStoreConfig, VmPlatform},
 };
 
 /// The reason given for rejecting a VM.
@@ -39,7 +39,7 @@ impl VmPlatform for WitnessPlatform {
 
     fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}
 
-    async fn enable_kept_guests(&self, _: KeptGuestConfig) -> io::Result<()> {
+    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<()> {
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags};
 
-use crate::ProcessUser;
+use crate::QemuProcessUser;
 
 /// Maximum size of a kernel or initrd: 1 GiB.
 const BOOT_FILE_BYTES_MAX: u64 = 1 << 30;
@@ -45,7 +45,7 @@ pub(crate) struct BootFile(OwnedFd);
 
 impl BootFile {
     /// Opens the file; when QEMU's user may not read it, a copy in memory takes its place.
-    fn open(path: &Path, reader: Option<ProcessUser>) -> io::Result<Self> {
+    fn open(path: &Path, reader: Option<QemuProcessUser>) -> io::Result<Self> {
         // Opening a FIFO would wait for its writer, and with it every other launch; a regular file does not care.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -59,9 +59,9 @@ impl BootFile {
         }
         let readable = reader.is_none_or(|user| {
             let bit = match user {
-                ProcessUser { uid, .. } if uid == metadata.uid() => 0o400,
-                ProcessUser { gid, .. } if gid == metadata.gid() => 0o040,
-                ProcessUser { .. } => 0o004,
+                QemuProcessUser { uid, .. } if uid == metadata.uid() => 0o400,
+                QemuProcessUser { gid, .. } if gid == metadata.gid() => 0o040,
+                QemuProcessUser { .. } => 0o004,
             };
             metadata.mode() & bit != 0
         });
@@ -79,7 +79,7 @@ impl BootFile {
 
 impl BootFiles {
     /// Opens the files that `boot` names; the error carries the path.
-    pub(crate) fn open(boot: &BootSource, reader: Option<ProcessUser>) -> Result<Self, (PathBuf, io::Error)> {
+    pub(crate) fn open(boot: &BootSource, reader: Option<QemuProcessUser>) -> Result<Self, (PathBuf, io::Error)> {
         let open = |path: &Path| BootFile::open(path, reader).map_err(|error| (path.to_owned(), error));
         Ok(match boot {
             BootSource::Kernel { kernel, initrd, append } => {

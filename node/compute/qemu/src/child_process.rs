@@ -20,7 +20,7 @@ use rustix::{
 use tokio::{io::AsyncReadExt, sync::watch};
 use tokio_util::task::TaskTracker;
 
-use crate::{TrackingUnavailable, sys};
+use crate::{DirtyTrackingUnavailable, sys};
 
 /// Length of the end of QEMU's standard error that is kept, in bytes: it usually gives the reason of an exit.
 pub const STDERR_TAIL_BYTES: usize = 4096;
@@ -139,7 +139,7 @@ pub(crate) struct SpawnedProcess {
     pub(crate) stderr: ChildStderr,
     /// `None` for a helper process rather than a QEMU.
     pub(crate) sockets: Option<QemuControlSockets>,
-    pub(crate) uffd: Result<OwnedFd, TrackingUnavailable>,
+    pub(crate) uffd: Result<OwnedFd, DirtyTrackingUnavailable>,
 }
 
 /// Our ends of its two monitors and of its serial port.
@@ -158,7 +158,7 @@ pub struct ChildProcess {
     pidfd: Arc<OwnedFd>,
     exit: watch::Receiver<Option<QemuProcessExit>>,
     pub(crate) sockets: Option<QemuControlSockets>,
-    tracking: Option<Result<DirtyTrackingHandles, TrackingUnavailable>>,
+    tracking: Option<Result<DirtyTrackingHandles, DirtyTrackingUnavailable>>,
 }
 
 impl ChildProcess {
@@ -231,9 +231,9 @@ impl ChildProcess {
     /// Gives away the handles for dirty tracking, once.
     ///
     /// # Errors
-    /// The reason why there are none; [`TrackingUnavailable::NotRequested`] also on a second call.
-    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, TrackingUnavailable> {
-        self.tracking.take().unwrap_or(Err(TrackingUnavailable::NotRequested))
+    /// The reason why there are none; [`DirtyTrackingUnavailable::NotRequested`] also on a second call.
+    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, DirtyTrackingUnavailable> {
+        self.tracking.take().unwrap_or(Err(DirtyTrackingUnavailable::NotRequested))
     }
 }
 

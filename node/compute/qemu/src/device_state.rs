@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     QemuMachine, QemuProcessExit, QmpError, device_state_layout::MAGIC, ram_section::without_video,
-    smi_lock::without_stale_lock,
+    smi_lock_workaround::without_stale_lock,
 };
 
 /// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.

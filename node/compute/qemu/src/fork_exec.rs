@@ -24,7 +24,7 @@ use rustix::{
 };
 
 use crate::{
-    DirtyTrackingMode, ProcessUser, QemuSpawnError, TrackingUnavailable,
+    DirtyTrackingMode, DirtyTrackingUnavailable, QemuProcessUser, QemuSpawnError,
     child_process::{SpawnedProcess, UnreapedProcess},
     sys, syscall_injection,
 };
@@ -41,7 +41,7 @@ pub(crate) struct ForkExecRequest<'a> {
     pub(crate) cgroup: Option<OwnedFd>,
     /// A detached mount that becomes its `/tmp`, in a mount namespace of its own.
     pub(crate) tmp: Option<OwnedFd>,
-    pub(crate) identity: Option<ProcessUser>,
+    pub(crate) identity: Option<QemuProcessUser>,
     /// Maximum number of threads of its user.
     pub(crate) threads: u64,
     pub(crate) tracking: DirtyTrackingMode,
@@ -97,7 +97,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, Qe
         (Ok(child), _) => child,
         (Err(source), Some((PreExecStep::Trace, _))) => {
             let errno = Errno::from_raw(source.raw_os_error().unwrap_or(0));
-            return Err(QemuSpawnError::Untracked { name, source: TrackingUnavailable::Trace(errno) });
+            return Err(QemuSpawnError::Untracked { name, source: DirtyTrackingUnavailable::Trace(errno) });
         }
         (Err(source), Some((_, step))) => return Err(QemuSpawnError::Step { name, step, source }),
         (Err(source), None) => return Err(QemuSpawnError::Exec { name, binary: binary.to_owned(), source }),
@@ -117,9 +117,11 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, Qe
     let process = UnreapedProcess::new(number, pidfd);
 
     let uffd = match (tracking, failed_step) {
-        (DirtyTrackingMode::Off, _) if cfg!(target_arch = "x86_64") => Err(TrackingUnavailable::NotRequested),
-        (DirtyTrackingMode::Off, _) => Err(TrackingUnavailable::Architecture),
-        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => Err(TrackingUnavailable::Trace(Errno::EPERM)),
+        (DirtyTrackingMode::Off, _) if cfg!(target_arch = "x86_64") => Err(DirtyTrackingUnavailable::NotRequested),
+        (DirtyTrackingMode::Off, _) => Err(DirtyTrackingUnavailable::Architecture),
+        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => {
+            Err(DirtyTrackingUnavailable::Trace(Errno::EPERM))
+        }
         (DirtyTrackingMode::Optional | DirtyTrackingMode::Required, _) => {
             syscall_injection::take_userfaultfd(Pid::from_raw(number), process.pidfd())
         }
@@ -199,7 +201,7 @@ struct PreExecSetup {
     tmp: Option<OwnedFd>,
     groups: Vec<Gid>,
     cgroup: Option<OwnedFd>,
-    identity: Option<ProcessUser>,
+    identity: Option<QemuProcessUser>,
     threads: u64,
     parent: rustix::process::Pid,
     progress: OwnedFd,
@@ -220,7 +222,7 @@ impl PreExecSetup {
         let limit = |resource, max| setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) });
         self.check(PreExecStep::Core, limit(Resource::Core, 0))?;
         self.check(PreExecStep::Limits, limit(Resource::Nofile, FILES_MAX))?;
-        if let Some(ProcessUser { uid, gid }) = self.identity {
+        if let Some(QemuProcessUser { uid, gid }) = self.identity {
             // The kernel counts threads per user, and each VM may have its own.
             self.check(PreExecStep::Limits, limit(Resource::Nproc, self.threads))?;
             let (uid, gid) = (nix::unistd::Uid::from_raw(uid), Gid::from_raw(gid));
@@ -271,7 +273,7 @@ mod tests {
 
     /// A `security.capability` attribute with an empty but effective set.
     const NO_CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    const NOBODY: ProcessUser = ProcessUser { uid: 65534, gid: 65534 };
+    const NOBODY: QemuProcessUser = QemuProcessUser { uid: 65534, gid: 65534 };
 
     /// A program with (empty) file capabilities. Executing it clears the parent-death signal, as does a security module
     /// that switches QEMU's profile.

@@ -2,7 +2,7 @@
 //!
 //! The [`QemuSpawner`] is one permanent thread per daemon. It starts every QEMU as an unprivileged, sandboxed child
 //! that dies with the daemon and gets its memory, sockets and files as descriptors. A [`ChildProcess`] is such a
-//! process. A [`QemuMachine`] adds its control socket ([`Qmp`]) and serial port ([`SerialConsole`]), and is driven by
+//! process. A [`QemuMachine`] adds its control socket ([`QmpClient`]) and serial port ([`SerialConsole`]), and is driven by
 //! the VM's actor. It takes commands, and returns [`QemuMachineEvent`]s, device state and console output. It ends when QEMU
 //! exits; dropping it kills QEMU.
 //!
@@ -35,7 +35,7 @@ mod qmp;
 mod ram_blocks;
 mod ram_section;
 mod secure_boot;
-mod smi_lock;
+mod smi_lock_workaround;
 mod spawner;
 mod sys;
 #[cfg_attr(not(target_arch = "x86_64"), path = "syscall_injection_stub.rs")]
@@ -64,15 +64,15 @@ pub use machine::{
     QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuStartError, SetVcpuThrottleError, VcpuStatsError,
 };
 pub use machine_config::{
-    Accelerator, DirtyTrackingMode, FirmwareFd, MachineConfig, MachineConfigError, ProcessUser, QemuLaunchPurpose,
+    Accelerator, DirtyTrackingMode, FirmwareFd, MachineConfig, MachineConfigError, QemuLaunchPurpose, QemuProcessUser,
 };
 pub use pci_devices::{CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions};
-pub use qmp::{PendingQmpReply, Qmp, QmpError, QmpEvent, QmpMigrationError};
+pub use qmp::{PendingQmpReply, QmpClient, QmpError, QmpEvent, QmpMigrationError};
 pub use ram_blocks::RamBlockError;
 pub use ram_section::with_video;
 pub use secure_boot::has_keys;
 pub use spawner::{QemuSpawnError, QemuSpawner};
-pub use syscall_injection::TrackingUnavailable;
+pub use syscall_injection::DirtyTrackingUnavailable;
 pub use tpm::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
 pub use uefi::{UefiError, UefiFirmware, is_variable_store};
 pub use vcpu_stats::VcpuStats;

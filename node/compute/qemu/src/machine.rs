@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
 
 use crate::{
-    ChildProcess, DirtyTrackingHandles, MachineConfig, QemuProcessExit, QemuSpawnError, QemuSpawner, Qmp, QmpError,
-    QmpEvent, SerialConsole, TrackingUnavailable, VirtioOptions,
+    ChildProcess, DirtyTrackingHandles, DirtyTrackingUnavailable, MachineConfig, QemuProcessExit, QemuSpawnError,
+    QemuSpawner, QmpClient, QmpError, QmpEvent, SerialConsole, VirtioOptions,
     child_process::QemuControlSockets,
     device_checkpoint::DeviceCheckpointState,
     vcpu_stats::VcpuStats,
@@ -156,9 +156,9 @@ pub enum QemuMachineEvent {
 #[derive(Debug)]
 pub struct QemuMachine {
     child: ChildProcess,
-    qmp: Qmp,
+    qmp: QmpClient,
     /// A second monitor, which only saves devices.
-    pub(crate) save_qmp: Qmp,
+    pub(crate) save_qmp: QmpClient,
     console: SerialConsole,
     screen_gate: LockstepScreenGate,
     /// Present if its device states leave that out.
@@ -193,7 +193,8 @@ impl QemuMachine {
             .map_err(|source| QemuStartError::Sockets { name: name.clone(), source })?;
         let ready = async {
             let tasks = spawner.tasks();
-            let (qmp, save_qmp) = tokio::try_join!(Qmp::connect(qmp, tasks), Qmp::connect(save_qmp, tasks))?;
+            let (qmp, save_qmp) =
+                tokio::try_join!(QmpClient::connect(qmp, tasks), QmpClient::connect(save_qmp, tasks))?;
             let on = |capability: &str| json!({ "capability": capability, "state": true });
             let capabilities = json!({ "capabilities": [on("x-ignore-shared"), on("events")] });
             qmp.execute("migrate-set-capabilities", capabilities, REPLY_TIMEOUT).await?;
@@ -251,7 +252,7 @@ impl QemuMachine {
 
     /// Its control connection.
     #[must_use]
-    pub fn qmp(&self) -> &Qmp {
+    pub fn qmp(&self) -> &QmpClient {
         &self.qmp
     }
 
@@ -285,7 +286,7 @@ impl QemuMachine {
     ///
     /// # Errors
     /// The reason why there are none.
-    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, TrackingUnavailable> {
+    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, DirtyTrackingUnavailable> {
         self.child.take_tracking()
     }
 

@@ -62,7 +62,7 @@ pub enum QemuLaunchPurpose {
 
 /// The unprivileged user QEMU runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProcessUser {
+pub struct QemuProcessUser {
     /// User ID.
     pub uid: u32,
     /// Group ID.
@@ -148,7 +148,7 @@ pub struct MachineConfig {
     pub role: QemuLaunchPurpose,
     /// The user to run as; `None` keeps the daemon's user, for a daemon that is not root. With [`Accelerator::Kvm`] the
     /// process also gets the group that may use `/dev/kvm`, and no other.
-    pub identity: Option<ProcessUser>,
+    pub identity: Option<QemuProcessUser>,
     /// The `cgroup.procs` file of the control group to join before anything of QEMU runs.
     pub cgroup: Option<PathBuf>,
     /// Requirement for dirty tracking.

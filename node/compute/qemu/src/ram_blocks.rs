@@ -4,7 +4,7 @@ use std::{fs::File, io, time::Duration};
 
 use serde_json::json;
 
-use crate::{Qmp, QmpError};
+use crate::{QmpClient, QmpError};
 
 /// Time within which QEMU must list them.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ pub(crate) struct RamBlock {
 }
 
 /// The memory of the process for reading, and the blocks in it.
-pub(crate) async fn query(qmp: &Qmp, pid: i32) -> Result<(File, Vec<RamBlock>), RamBlockError> {
+pub(crate) async fn query(qmp: &QmpClient, pid: i32) -> Result<(File, Vec<RamBlock>), RamBlockError> {
     let reply = qmp.execute("human-monitor-command", json!({ "command-line": "info ramblock" }), TIMEOUT).await;
     let blocks = parse_table(reply?.as_str().unwrap_or_default())?;
     Ok((File::open(format!("/proc/{pid}/mem"))?, blocks))

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Accelerator, ChildProcess, DirtyTrackingMode, MachineConfig, ProcessUser, TrackingUnavailable,
+    Accelerator, ChildProcess, DirtyTrackingMode, DirtyTrackingUnavailable, MachineConfig, QemuProcessUser,
     boot_files::BootFiles,
     child_process::{QemuControlSockets, SpawnedProcess},
     fork_exec::{ForkExecRequest, execute},
@@ -56,7 +56,7 @@ pub enum QemuSpawnError {
     Exec { name: String, binary: PathBuf, source: io::Error },
     /// Its writes cannot be tracked, but the launch requires that.
     #[error("VM `{name}` cannot be started with dirty tracking")]
-    Untracked { name: String, source: TrackingUnavailable },
+    Untracked { name: String, source: DirtyTrackingUnavailable },
     /// The spawner was shut down.
     #[error("VM `{name}` cannot be started: the spawner has shut down")]
     ShutDown { name: String },
@@ -80,7 +80,7 @@ pub(crate) struct HelperProcessConfig {
     pub(crate) descriptors: Vec<OwnedFd>,
     /// A detached mount that becomes its `/tmp`.
     pub(crate) tmp: OwnedFd,
-    pub(crate) identity: Option<ProcessUser>,
+    pub(crate) identity: Option<QemuProcessUser>,
     pub(crate) cgroup: Option<PathBuf>,
 }
 
@@ -132,7 +132,11 @@ impl QemuSpawner {
     ///
     /// # Errors
     /// [`QemuSpawnError::Untracked`] if its writes cannot be tracked, others if it cannot be started.
-    pub async fn probe_tracking(&self, binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
+    pub async fn probe_tracking(
+        &self,
+        binary: PathBuf,
+        identity: Option<QemuProcessUser>,
+    ) -> Result<(), QemuSpawnError> {
         self.submit(TRIAL.to_owned(), move || run_tracking_probe(binary, identity)).await
     }
 
@@ -231,7 +235,7 @@ fn open_cgroup(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, Qemu
 const TRIAL: &str = "trial";
 
 /// See [`QemuSpawner::probe_tracking`]; runs on the spawner's thread.
-fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
+fn run_tracking_probe(binary: PathBuf, identity: Option<QemuProcessUser>) -> Result<(), QemuSpawnError> {
     let request = ForkExecRequest::new(TRIAL, &binary, "qemu", vec!["--version".into()]);
     // Dropping the result kills the process.
     execute(ForkExecRequest { identity, tracking: DirtyTrackingMode::Required, ..request }).map(drop)

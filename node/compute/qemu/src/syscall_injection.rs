@@ -33,7 +33,7 @@ const SYSCALL_INSTRUCTION: i64 = 0x050f;
 
 /// The reason why the writes of a new process cannot be tracked, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TrackingUnavailable {
+pub enum DirtyTrackingUnavailable {
     /// The process could not be traced at all.
     #[error(
         "tracing a new QEMU is forbidden ({0}): allow it in kernel.yama.ptrace_scope (at most 2, and 2 needs CAP_SYS_PTRACE) or in the security module's profile of the daemon"
@@ -63,7 +63,7 @@ pub enum TrackingUnavailable {
     NotRequested,
 }
 
-impl TrackingUnavailable {
+impl DirtyTrackingUnavailable {
     /// The process is unharmed and runs, only without tracking.
     pub(crate) fn left_it_running(&self) -> bool {
         match self {
@@ -80,10 +80,10 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
 
 /// Binds a child that stopped at exec to the life of this thread, takes a userfaultfd out of it, and lets it run.
 ///
-/// After an error the child may still be stopped. The caller must kill it unless [`TrackingUnavailable::left_it_running`].
-pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedFd, TrackingUnavailable> {
+/// After an error the child may still be stopped. The caller must kill it unless [`DirtyTrackingUnavailable::left_it_running`].
+pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedFd, DirtyTrackingUnavailable> {
     wait_for_trap(pidfd)?;
-    let traced = |errno| TrackingUnavailable::Trace(errno);
+    let traced = |errno| DirtyTrackingUnavailable::Trace(errno);
     ptrace::setoptions(pid, ptrace::Options::PTRACE_O_EXITKILL).map_err(traced)?;
     let registers = ptrace::getregs(pid).map_err(traced)?;
     let address = registers.rip as ptrace::AddressType;
@@ -103,16 +103,17 @@ pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedF
     };
     match call(SYS_PRCTL, PR_SET_PDEATHSIG, Signal::SIGKILL as u64)? {
         0 => {}
-        error => return Err(TrackingUnavailable::DeathSignal(errno(error))),
+        error => return Err(DirtyTrackingUnavailable::DeathSignal(errno(error))),
     }
     let taken = match call(SYS_USERFAULTFD, UFFD_FLAGS, 0)? {
         descriptor @ 0.. => {
-            let number = i32::try_from(descriptor).map_err(|_| TrackingUnavailable::Userfaultfd(Errno::EOVERFLOW))?;
+            let number =
+                i32::try_from(descriptor).map_err(|_| DirtyTrackingUnavailable::Userfaultfd(Errno::EOVERFLOW))?;
             let taken = rustix::process::pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty());
             call(SYS_CLOSE, descriptor.cast_unsigned(), 0)?;
-            taken.map_err(TrackingUnavailable::GetFd)
+            taken.map_err(DirtyTrackingUnavailable::GetFd)
         }
-        error => Err(TrackingUnavailable::Userfaultfd(errno(error))),
+        error => Err(DirtyTrackingUnavailable::Userfaultfd(errno(error))),
     };
 
     ptrace::write(pid, address, word).map_err(traced)?;
@@ -128,15 +129,15 @@ fn errno(result: i64) -> Errno {
 
 /// Waits until the child stops with the trap that ends an exec or a single step. Does not reap a child that died
 /// instead: its owner does.
-fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), TrackingUnavailable> {
-    let failed = |errno| TrackingUnavailable::Unexpected(format!("waiting failed with {errno}"));
+fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), DirtyTrackingUnavailable> {
+    let failed = |errno| DirtyTrackingUnavailable::Unexpected(format!("waiting failed with {errno}"));
     let wait = |options| rustix::io::retry_on_intr(|| waitid(WaitId::PidFd(child), options)).map_err(failed);
     wait(WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT)?;
     let trap = Some(Signal::SIGTRAP as i32);
     match wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG)? {
         Some(status) if status.trapping_signal() == trap || status.stopping_signal() == trap => Ok(()),
-        Some(status) => Err(TrackingUnavailable::Unexpected(format!("it stopped otherwise: {status:?}"))),
-        None => Err(TrackingUnavailable::Unexpected("it exited".to_owned())),
+        Some(status) => Err(DirtyTrackingUnavailable::Unexpected(format!("it stopped otherwise: {status:?}"))),
+        None => Err(DirtyTrackingUnavailable::Unexpected("it exited".to_owned())),
     }
 }
 

@@ -6,7 +6,7 @@ use nix::{errno::Errno, unistd::Pid};
 
 /// The reason why the writes of a new process cannot be tracked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TrackingUnavailable {
+pub enum DirtyTrackingUnavailable {
     /// The process could not be traced at all.
     #[error("tracing a new QEMU is forbidden ({0})")]
     Trace(Errno),
@@ -18,7 +18,7 @@ pub enum TrackingUnavailable {
     NotRequested,
 }
 
-impl TrackingUnavailable {
+impl DirtyTrackingUnavailable {
     pub(crate) fn left_it_running(&self) -> bool {
         true
     }
@@ -28,6 +28,6 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
     Err(Errno::ENOSYS)
 }
 
-pub(crate) fn take_userfaultfd(_: Pid, _: BorrowedFd<'_>) -> Result<OwnedFd, TrackingUnavailable> {
-    Err(TrackingUnavailable::Architecture)
+pub(crate) fn take_userfaultfd(_: Pid, _: BorrowedFd<'_>) -> Result<OwnedFd, DirtyTrackingUnavailable> {
+    Err(DirtyTrackingUnavailable::Architecture)
 }

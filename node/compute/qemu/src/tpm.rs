@@ -31,7 +31,7 @@ use tokio::{
 
 use self::state_file::SwtpmStateFile;
 use crate::{
-    ChildProcess, ExitStatus, ProcessUser, QemuProcessExit, QemuSpawnError, QemuSpawner,
+    ChildProcess, ExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner,
     fd_passing::{self, pair},
     spawner::HelperProcessConfig,
 };
@@ -71,7 +71,7 @@ pub struct TpmLaunch {
     /// Its permanent state; empty: it is new, or its machine will load a device state.
     pub state: Bytes,
     /// As [`crate::MachineConfig::identity`].
-    pub identity: Option<ProcessUser>,
+    pub identity: Option<QemuProcessUser>,
     /// As [`crate::MachineConfig::cgroup`].
     pub cgroup: Option<PathBuf>,
 }
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     async fn start(spawner: &QemuSpawner, binary: PathBuf) -> Tpm {
-        let identity = Some(ProcessUser { uid: 65534, gid: 65534 });
+        let identity = Some(QemuProcessUser { uid: 65534, gid: 65534 });
         let launch = TpmLaunch { name: "test".into(), binary, state: Bytes::new(), identity, cgroup: None };
         Tpm::start(spawner, launch).await.unwrap().0
     }

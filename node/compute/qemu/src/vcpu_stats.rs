@@ -16,10 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// The vCPUs of a machine. After the machine's end they count as idle.
 #[derive(Debug)]
-pub struct VcpuStats(Vec<VcpuThread>);
+pub struct VcpuStats(Vec<VcpuStatFiles>);
 
 #[derive(Debug)]
-struct VcpuThread {
+struct VcpuStatFiles {
     /// Its state.
     stat: File,
     /// Begins with the nanoseconds for which it ran.
@@ -31,7 +31,7 @@ impl VcpuStats {
     pub(crate) fn open(pid: i32, threads: &[i32]) -> io::Result<Self> {
         let open = |thread: &i32| {
             let file = |name: &str| File::open(format!("/proc/{pid}/task/{thread}/{name}"));
-            Ok(VcpuThread { stat: file("stat")?, schedstat: file("schedstat")? })
+            Ok(VcpuStatFiles { stat: file("stat")?, schedstat: file("schedstat")? })
         };
         threads.iter().map(open).collect::<io::Result<_>>().map(Self)
     }
@@ -39,7 +39,7 @@ impl VcpuStats {
     /// Time for which each vCPU has run.
     #[must_use]
     pub fn cpu_times(&self) -> Vec<Duration> {
-        let cpu_time = |thread: &VcpuThread| {
+        let cpu_time = |thread: &VcpuStatFiles| {
             let text = read(&thread.schedstat)?;
             text.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
         };
@@ -55,7 +55,7 @@ impl VcpuStats {
     }
 
     fn are_idle(&self) -> bool {
-        let sleeps = |thread: &VcpuThread| read(&thread.stat).is_none_or(|text| state(&text) != Some('R'));
+        let sleeps = |thread: &VcpuStatFiles| read(&thread.stat).is_none_or(|text| state(&text) != Some('R'));
         self.0.iter().all(sleeps)
     }
 }

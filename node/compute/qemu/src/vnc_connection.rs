@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Qmp, console::output_hold::LockstepOutputHold, fd_passing, sys};
+use crate::{QmpClient, console::output_hold::LockstepOutputHold, fd_passing, sys};
 
 /// Time within which QEMU must take a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ pub struct VncConnection {
 }
 
 impl VncConnection {
-    pub(crate) async fn open(qmp: &Qmp, gate: LockstepScreenGate) -> io::Result<Self> {
+    pub(crate) async fn open(qmp: &QmpClient, gate: LockstepScreenGate) -> io::Result<Self> {
         static OPENED: AtomicU64 = AtomicU64::new(0);
         let name = format!("screen{}", OPENED.fetch_add(1, Ordering::Relaxed));
         let (ours, theirs) = UnixStream::pair()?;

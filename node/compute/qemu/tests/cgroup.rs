@@ -8,7 +8,7 @@ use std::{
 
 use crate::guest::*;
 use pollux_cgroup::{Cgroup, NodeCgroups};
-use pollux_qemu::{MachineConfig, ProcessUser};
+use pollux_qemu::{MachineConfig, QemuProcessUser};
 
 /// A test's own node group, removed on drop.
 struct TestCgroups {
@@ -110,7 +110,7 @@ async fn a_machine_runs_in_its_group_as_its_own_user_and_can_still_be_tracked() 
     let node = TestCgroups::new("machine");
     let (fixture, memory) = (QemuFixture::new(), memory());
     let group = node.groups.create("vm-7", 1, memory.bytes()).unwrap();
-    let own = ProcessUser { uid: 1_879_048_199, gid: 1_879_048_199 };
+    let own = QemuProcessUser { uid: 1_879_048_199, gid: 1_879_048_199 };
     let launch = fixture.config(&memory, Kernel, Fresh);
     let launch = MachineConfig { identity: Some(own), cgroup: Some(group.procs()), ..launch };
 

@@ -7,7 +7,7 @@ use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::{QemuLaunchPurpose, QemuMachine};
 use pollux_wire::{
     id::{Generation, OpId, VmId},
-    page::{HEADER_BYTES, PageEncoder, PageFrameStamp, PageRun, decode},
+    page::{HEADER_BYTES, PageEncoder, PageRun, PageStreamPosition, decode},
 };
 
 /// Pages in a frame.
@@ -28,7 +28,7 @@ async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: QemuLaunchPurp
 fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMemory) {
     let mut encoder = PageEncoder::new();
     let (vm, operation) = (VmId(1), OpId([1; 16]));
-    let stamp = PageFrameStamp { vm, operation, generation: Generation(1), round: 1, first_sequence: 0 };
+    let stamp = PageStreamPosition { vm, operation, generation: Generation(1), round: 1, first_sequence: 0 };
     let pages: Vec<u64> = set.iter().collect();
     for batch in pages.chunks(FRAME_PAGES) {
         for page in batch {
@@ -49,7 +49,7 @@ fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMem
 
 /// The guest's count after a migration.
 #[derive(Debug)]
-struct MigratedGuestCounter {
+struct CounterAfterMigration {
     /// Every page holds at the target what it held at the paused source.
     memory_matches: bool,
     /// The last number printed before the migration.
@@ -58,7 +58,7 @@ struct MigratedGuestCounter {
     after: Vec<u32>,
 }
 
-impl MigratedGuestCounter {
+impl CounterAfterMigration {
     /// The guest counts on as if nothing had happened.
     fn is_continuous(&self) -> bool {
         // The line at the switchover may be split between both sides.
@@ -69,7 +69,7 @@ impl MigratedGuestCounter {
 
 /// A complete migration: pre-copy, pause, final pages, device state, resume. Without `scan_after_pause`, writes since
 /// the last round are lost.
-async fn migrate(scan_after_pause: bool) -> MigratedGuestCounter {
+async fn migrate(scan_after_pause: bool) -> CounterAfterMigration {
     let (fixture, source_memory, target_memory) = (QemuFixture::new(), memory(), memory());
     let (source, mut tracker) = start(&fixture, &source_memory, Fresh).await;
     let (target, _tracker) = start(&fixture, &target_memory, Incoming).await;
@@ -110,7 +110,7 @@ async fn migrate(scan_after_pause: bool) -> MigratedGuestCounter {
     // A guest with incomplete memory may hang.
     let limit = if scan_after_pause { TIMEOUT } else { TIMEOUT / 30 };
     let _ = tokio::time::timeout(limit, wait_for_count(&target, NUMBERS)).await;
-    MigratedGuestCounter { memory_matches, last_before, after: numbers(&target.console().log()) }
+    CounterAfterMigration { memory_matches, last_before, after: numbers(&target.console().log()) }
 }
 
 #[tokio::test]

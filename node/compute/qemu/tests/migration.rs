@@ -132,7 +132,7 @@ async fn saving_the_devices_writes_no_memory_of_the_guest() {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum SaveMethod {
+enum DeviceStateSaveMethod {
     Migration,
     /// The third of three checkpoints, of which the first alone is saved whole.
     Epochs,
@@ -141,9 +141,11 @@ enum SaveMethod {
 /// A manual migration: run, stop, copy the memory, save, load elsewhere, resume.
 #[tokio::test]
 async fn guest_resumes_in_another_qemu() {
-    for (format, method) in
-        [(Sector, SaveMethod::Epochs), (Kernel, SaveMethod::Migration), (Kernel, SaveMethod::Epochs)]
-    {
+    for (format, method) in [
+        (Sector, DeviceStateSaveMethod::Epochs),
+        (Kernel, DeviceStateSaveMethod::Migration),
+        (Kernel, DeviceStateSaveMethod::Epochs),
+    ] {
         let fixture = QemuFixture::new();
         let (source_memory, target_memory) = (memory(), memory());
         let ((first, _wire1), (second, _wire2)) = (guest::nic(1, true).await, guest::nic(2, true).await);
@@ -159,8 +161,8 @@ async fn guest_resumes_in_another_qemu() {
 
         source.stop().await.unwrap();
         let state = match method {
-            SaveMethod::Migration => source.save_state().await.unwrap(),
-            SaveMethod::Epochs => {
+            DeviceStateSaveMethod::Migration => source.save_state().await.unwrap(),
+            DeviceStateSaveMethod::Epochs => {
                 for _ in 0..2 {
                     source.checkpoint().await.unwrap();
                     source.cont().await.unwrap();

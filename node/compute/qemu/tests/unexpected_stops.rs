@@ -13,7 +13,7 @@ use std::{
 
 use crate::guest::*;
 use pollux_disk::{
-    Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
+    BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
     nbd::{NbdServeOptions, serve},
 };
 use pollux_qemu::{DiskNbdSocket, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus};
@@ -68,10 +68,10 @@ const READ_AT: u64 = 8 * 512;
 /// A disk of zeros, of which a part cannot be read as long as `refuses` says so.
 struct FlakyDisk {
     refuses: Arc<AtomicBool>,
-    done: Vec<IoCompletion>,
+    done: Vec<DiskOpCompletion>,
 }
 
-impl Disk for FlakyDisk {
+impl BlockBackend for FlakyDisk {
     fn size(&self) -> u64 {
         1 << 20
     }
@@ -80,7 +80,7 @@ impl Disk for FlakyDisk {
         false
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         let result = match operation {
             DiskOp::Read { offset: offset @ READ_AT, bytes } if self.refuses.load(Ordering::Relaxed) => {
                 Err(DiskError::Io { action: "reading", offset, bytes: bytes.into(), source: Errno::IO })
@@ -92,10 +92,10 @@ impl Disk for FlakyDisk {
             | DiskOp::Flush
             | DiskOp::BlockStatus { .. } => Ok(DiskOpOutput::Done),
         };
-        self.done.push(IoCompletion { tag, result });
+        self.done.push(DiskOpCompletion { tag, result });
     }
 
-    fn poll(&mut self, _: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, _: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         done.append(&mut self.done);
         if done.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }

@@ -4,7 +4,7 @@ use pollux_link::{PeerSessionOpenError, SessionStreamError};
 use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_wire::{
     codec::{WireDecodeError, WireEncodeError},
-    page::{PageFrameError, PageFrameFull, PageFrameStamp},
+    page::{PageFrameError, PageFrameFull, PageStreamPosition},
     rpc_error_codes::RemoteError,
 };
 
@@ -54,7 +54,7 @@ pub enum ReplicationError {
     #[error(transparent)]
     InvalidFrame(#[from] PageFrameError),
     #[error("rejected a frame of {} for {} at {}", .stamp.operation, .stamp.vm, .stamp.generation)]
-    FrameFenced { stamp: PageFrameStamp },
+    FrameFenced { stamp: PageStreamPosition },
     #[error("a frame starts at page {found} of its stream, not at {expected}")]
     FrameOutOfOrder { found: u64, expected: u64 },
     #[error(transparent)]

@@ -50,9 +50,9 @@ pub use guest_traits::{
 };
 pub use memory_verification::{MemoryVerifyProgress, PagesOutOfRange};
 pub use primary::{LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairFinalEpoch};
-pub use sink::{ExpectedSource, ReplicationSink, ReusedSecondaryCopy, STREAMS_MAX, refuse};
+pub use sink::{ExpectedSourceSession, PreviousPairGuestCopy, ReplicationSink, STREAMS_MAX, refuse};
 pub use source::MigrationSource;
-pub use source_streams::{STREAMS, SourceParams};
+pub use source_streams::{ReplicationSourceParams, STREAMS};
 
 /// The services of a node that replication uses.
 #[derive(Clone)]

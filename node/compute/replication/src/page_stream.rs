@@ -21,8 +21,8 @@ use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
 use pollux_vm::{events_and_effects::PrecopyRoundReport, migration_messages::ControlStreamHeader};
 use pollux_wire::page::{
-    self, DecodedPageBatch, EncodedPageKind, HEADER_BYTES, PageEncoder, PageFrame, PageFrameHeader, PageFrameStamp,
-    PageRun,
+    self, DecodedPageBatch, EncodedPageKind, HEADER_BYTES, PageEncoder, PageFrame, PageFrameHeader, PageRun,
+    PageStreamPosition,
 };
 use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -107,14 +107,14 @@ pub(crate) struct PageStream {
     send: SendStream,
     encoder: PageEncoder,
     buffers: PageFrameBufferPool,
-    fence: PageFrameFence,
+    fence: PageFrameFencingToken,
     frames: u64,
     pages: u64,
 }
 
 impl PageStream {
     pub(crate) fn new(send: SendStream, session: &ControlStreamHeader) -> Self {
-        let fence = PageFrameFence { vm: session.vm, op: session.op, generation: session.generation };
+        let fence = PageFrameFencingToken { vm: session.vm, op: session.op, generation: session.generation };
         Self { send, encoder: PageEncoder::new(), buffers: PageFrameBufferPool::default(), fence, frames: 0, pages: 0 }
     }
 
@@ -168,8 +168,8 @@ impl PageStream {
             return Ok(());
         }
         let pages = self.encoder.pages();
-        let PageFrameFence { vm, op: operation, generation } = self.fence;
-        let stamp = PageFrameStamp { vm, operation, generation, round, first_sequence: self.pages };
+        let PageFrameFencingToken { vm, op: operation, generation } = self.fence;
+        let stamp = PageStreamPosition { vm, operation, generation, round, first_sequence: self.pages };
         if let Some(buffer) = self.buffers.take() {
             self.encoder.reuse(buffer);
         }
@@ -198,7 +198,7 @@ impl PageStream {
 struct PageFrameBufferPool(Arc<SyncMutex<Vec<Vec<u8>>>>);
 
 /// A buffer that the connection holds; dropped when all of it has been acknowledged.
-struct PooledBuffer {
+struct PooledPageFrameBuffer {
     buffer: Vec<u8>,
     pool: PageFrameBufferPool,
 }
@@ -213,18 +213,18 @@ impl PageFrameBufferPool {
         // The connection's window counts the bytes of frames, so small frames could hold a great many buffers.
         let small = range.len() < buffer.len() / 2;
         let copy = small.then(|| Bytes::copy_from_slice(&buffer[range.clone()]));
-        let pooled = PooledBuffer { buffer, pool: self.clone() };
+        let pooled = PooledPageFrameBuffer { buffer, pool: self.clone() };
         copy.unwrap_or_else(|| Bytes::from_owner(pooled).slice(range))
     }
 }
 
-impl AsRef<[u8]> for PooledBuffer {
+impl AsRef<[u8]> for PooledPageFrameBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-impl Drop for PooledBuffer {
+impl Drop for PooledPageFrameBuffer {
     fn drop(&mut self) {
         let mut pool = self.pool.0.lock();
         if pool.len() < BUFFERS_MAX {
@@ -310,14 +310,14 @@ pub(crate) async fn send(
 
 /// The values that a frame must have to be accepted (safety rule 4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PageFrameFence {
+pub(crate) struct PageFrameFencingToken {
     pub(crate) vm: VmId,
     pub(crate) op: OpId,
     pub(crate) generation: Generation,
 }
 
-impl PageFrameFence {
-    fn admits(&self, stamp: &PageFrameStamp) -> bool {
+impl PageFrameFencingToken {
+    fn admits(&self, stamp: &PageStreamPosition) -> bool {
         (self.vm, self.op, self.generation) == (stamp.vm, stamp.operation, stamp.generation)
     }
 }
@@ -326,7 +326,7 @@ impl PageFrameFence {
 /// pages of each frame are in memory, `on_data` whenever data arrives.
 pub(crate) async fn receive(
     mut recv: RecvStream,
-    fence: PageFrameFence,
+    fence: PageFrameFencingToken,
     memory: Arc<dyn PagedMemory>,
     on_data: impl Fn(),
     on_frame: impl Fn(),
@@ -351,7 +351,12 @@ pub(crate) async fn receive(
 }
 
 /// Writes the pages of one frame into memory. `sequence`: number of pages that its stream carried before.
-fn take(batch: &DecodedPageBatch, fence: PageFrameFence, sequence: &mut u64, memory: &dyn PagedMemory) -> Result<()> {
+fn take(
+    batch: &DecodedPageBatch,
+    fence: PageFrameFencingToken,
+    sequence: &mut u64,
+    memory: &dyn PagedMemory,
+) -> Result<()> {
     let stamp = batch.stamp();
     if !fence.admits(stamp) {
         return Err(ReplicationError::FrameFenced { stamp: *stamp });
@@ -396,9 +401,15 @@ mod tests {
 
     use super::*;
 
-    const FENCE: PageFrameFence = PageFrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
-    const STAMP: PageFrameStamp =
-        PageFrameStamp { vm: FENCE.vm, operation: FENCE.op, generation: FENCE.generation, round: 9, first_sequence: 0 };
+    const FENCE: PageFrameFencingToken =
+        PageFrameFencingToken { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
+    const STAMP: PageStreamPosition = PageStreamPosition {
+        vm: FENCE.vm,
+        operation: FENCE.op,
+        generation: FENCE.generation,
+        round: 9,
+        first_sequence: 0,
+    };
 
     #[test]
     fn a_page_always_travels_on_the_same_stream() {
@@ -458,16 +469,16 @@ mod tests {
 
     #[test]
     fn fence_admits_only_matching_stamps() {
-        let stamp = PageFrameStamp { first_sequence: 77, ..STAMP };
+        let stamp = PageStreamPosition { first_sequence: 77, ..STAMP };
         assert!(FENCE.admits(&stamp));
-        assert!(!FENCE.admits(&PageFrameStamp { generation: Generation(4), ..stamp }));
-        assert!(!FENCE.admits(&PageFrameStamp { operation: OpId([2; 16]), ..stamp }));
-        assert!(!FENCE.admits(&PageFrameStamp { vm: VmId(2), ..stamp }));
+        assert!(!FENCE.admits(&PageStreamPosition { generation: Generation(4), ..stamp }));
+        assert!(!FENCE.admits(&PageStreamPosition { operation: OpId([2; 16]), ..stamp }));
+        assert!(!FENCE.admits(&PageStreamPosition { vm: VmId(2), ..stamp }));
     }
 
     /// Delivers a frame of an aborted migration after another one has filled the memory. Returns the page's content,
     /// and whether the frame was rejected.
-    fn after_a_late_frame(fence: PageFrameFence) -> (u8, bool) {
+    fn after_a_late_frame(fence: PageFrameFencingToken) -> (u8, bool) {
         let memory = GuestMemory::create("pollux-test", 4 * PAGE_BYTES as u64).unwrap();
         PagedMemory::write(&memory, 0, &[2; PAGE_BYTES]).unwrap();
         let mut encoder = PageEncoder::new();
@@ -484,7 +495,7 @@ mod tests {
 
     #[test]
     fn late_page_of_earlier_migration_is_rejected() {
-        assert_eq!(after_a_late_frame(PageFrameFence { op: OpId([2; 16]), ..FENCE }), (2, true));
+        assert_eq!(after_a_late_frame(PageFrameFencingToken { op: OpId([2; 16]), ..FENCE }), (2, true));
     }
 
     /// Negative control: a fence that admits the late frame.

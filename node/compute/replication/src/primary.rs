@@ -48,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use epoch::{EpochDelta, EpochOutcome};
+use epoch::{EpochOutcome, SecondaryBacklog};
 use initial_copy::LockstepInitialCopy;
 use pair_change::PairChangeState;
 
@@ -56,7 +56,7 @@ pub use copy_to_successor::PairSuccessorSession;
 pub use pair_change::{PairChangeRequest, PreviousPairFinalEpoch};
 
 use super::{
-    GuestResult, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, Result, SourceParams,
+    GuestResult, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, ReplicationSourceParams, Result,
     checkpoint_pacing::{CheckpointPacer, busiest_vcpu, interval_for_delay},
     control_stream::{receive_message, send_message},
     lockstep_flow_control::ThrottledTimeMeter,
@@ -165,14 +165,14 @@ struct InitialCopyPageCounts {
 impl LockstepPrimary {
     /// Starts copying. Reports `PairCopied`, and `PeerRefused` or `SessionLost` if the secondary is lost.
     #[must_use]
-    pub fn start(params: SourceParams) -> Self {
+    pub fn start(params: ReplicationSourceParams) -> Self {
         Self::spawn(PrimarySession::new(params, None), None)
     }
 
     /// Starts epochs with a secondary that already has the paused guest's state. Reports `PairCopied` once the guest
     /// may run, and a loss as [`Self::start`] does.
     #[must_use]
-    pub fn continue_from(params: SourceParams, base: PreviousPairFinalEpoch) -> Self {
+    pub fn continue_from(params: ReplicationSourceParams, base: PreviousPairFinalEpoch) -> Self {
         Self::spawn(PrimarySession { base_epoch: base.epoch, ..PrimarySession::new(params, None) }, Some(base))
     }
 
@@ -237,7 +237,10 @@ impl LockstepPrimary {
 
 impl PrimarySession {
     /// `bandwidth` limits the initial copy, in bytes per second.
-    fn new(SourceParams { services, guest, header, to, events }: SourceParams, bandwidth: Option<u64>) -> Self {
+    fn new(
+        ReplicationSourceParams { services, guest, header, to, events }: ReplicationSourceParams,
+        bandwidth: Option<u64>,
+    ) -> Self {
         let cancel = CancellationToken::new();
         let header =
             ControlStreamHeader { traces: Some(guest.traces().iter().map(|(pair, _)| pair).collect()), ..header };
@@ -371,7 +374,7 @@ impl PrimarySession {
             Some(base) => self.begin_after(base).await?,
             None => self.begin().await?,
         };
-        let mut delta = EpochDelta::new(reader, pending);
+        let mut delta = SecondaryBacklog::new(reader, pending);
         let (mut pacer, mut meter) = (CheckpointPacer::default(), ThrottledTimeMeter::default());
         let mut then = Instant::now();
         let mut run = GuestRunSincePause {

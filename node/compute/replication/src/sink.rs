@@ -32,14 +32,14 @@ use tokio_util::sync::CancellationToken;
 
 use checkpoint::{HandoverGuestState, ReceivedEpoch, SecondaryCheckpoint};
 
-pub use checkpoint::ReusedSecondaryCopy;
+pub use checkpoint::PreviousPairGuestCopy;
 
 use super::{
     ConsoleLog, PagedMemory, PreviousPairFinalEpoch, ReplicableGuest, ReplicationError, ReplicationServices, Result,
     control_reader::{ControlStreamReader, HEARTBEAT_TIMEOUT_MS, LastSourceContact},
     control_stream::send_message,
     epoch_staging::EpochStagedMemory,
-    page_stream::{self, PageFrameFence},
+    page_stream::{self, PageFrameFencingToken},
 };
 
 /// Maximum time to tell an abandoned owner the reason.
@@ -51,7 +51,7 @@ pub const STREAMS_MAX: u16 = 16;
 
 /// The only session that a sink admits (safety rule 4).
 #[derive(Debug, Clone, Copy)]
-pub struct ExpectedSource {
+pub struct ExpectedSourceSession {
     /// The VM to receive.
     pub vm: VmId,
     /// Its migration or pair.
@@ -73,7 +73,7 @@ pub struct ReplicationSink {
 
 struct ReplicationSinkSession {
     services: ReplicationServices,
-    expected: ExpectedSource,
+    expected: ExpectedSourceSession,
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
     /// Cancelled when every page has arrived: from then on the memory belongs to the guest.
@@ -111,14 +111,18 @@ pub fn refuse(mut send: SendStream, reason: &'static str) {
 impl ReplicationSink {
     /// Admits a migration. Reports `SourceConnected`, then `AllReceived`, `PeerAbandoned` or `SessionLost`.
     #[must_use]
-    pub fn new(services: ReplicationServices, expected: ExpectedSource, events: mpsc::Sender<VmEvent>) -> Self {
+    pub fn new(services: ReplicationServices, expected: ExpectedSourceSession, events: mpsc::Sender<VmEvent>) -> Self {
         Self::admit(services, expected, events, None)
     }
 
     /// Like [`Self::new`], for a pair: the copy is kept up to date by epochs. Reports `SourceConnected`, then
     /// `OwnerLost`.
     #[must_use]
-    pub fn for_pair(services: ReplicationServices, expected: ExpectedSource, events: mpsc::Sender<VmEvent>) -> Self {
+    pub fn for_pair(
+        services: ReplicationServices,
+        expected: ExpectedSourceSession,
+        events: mpsc::Sender<VmEvent>,
+    ) -> Self {
         Self::admit(services, expected, events, Some(SecondaryCheckpoint::default()))
     }
 
@@ -126,9 +130,9 @@ impl ReplicationSink {
     #[must_use]
     pub fn for_next_pair(
         services: ReplicationServices,
-        expected: ExpectedSource,
+        expected: ExpectedSourceSession,
         events: mpsc::Sender<VmEvent>,
-        ReusedSecondaryCopy { memory, state, since }: ReusedSecondaryCopy,
+        PreviousPairGuestCopy { memory, state, since }: PreviousPairGuestCopy,
     ) -> Self {
         let mut sink = Self::admit(services, expected, events, Some(SecondaryCheckpoint::reused(state, since)));
         sink.session.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).begin_epochs();
@@ -138,7 +142,7 @@ impl ReplicationSink {
 
     fn admit(
         services: ReplicationServices,
-        expected: ExpectedSource,
+        expected: ExpectedSourceSession,
         events: mpsc::Sender<VmEvent>,
         copy: Option<SecondaryCheckpoint>,
     ) -> Self {
@@ -239,11 +243,11 @@ impl ReplicationSink {
     }
 
     /// This node is the next pair's secondary: ends the session and returns the copy, or `None` if it is incomplete.
-    pub async fn into_copy(self) -> Option<ReusedSecondaryCopy> {
+    pub async fn into_copy(self) -> Option<PreviousPairGuestCopy> {
         let state = self.session.close().await.and_then(|copy| copy.for_takeover());
         self.session.cancel.cancel();
         let (state, since) = state?;
-        Some(ReusedSecondaryCopy { memory: self.memory?, state, since })
+        Some(PreviousPairGuestCopy { memory: self.memory?, state, since })
     }
 
     /// Ends the migration on this side.
@@ -259,8 +263,8 @@ impl ReplicationSink {
         let Some(memory) = &self.memory else { return };
         for recv in self.streams.drain(..) {
             let (session, memory) = (self.session.clone(), self.session.staged(memory));
-            let ExpectedSource { vm, op, generation, .. } = session.expected;
-            let fence = PageFrameFence { vm, op, generation };
+            let ExpectedSourceSession { vm, op, generation, .. } = session.expected;
+            let fence = PageFrameFencingToken { vm, op, generation };
             session.clone().spawn(async move {
                 let on_data = || {
                     session.last_contact.send_replace(Instant::now());

@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ReplicableGuest, ReplicationError, ReplicationServices, Result, SourceParams,
+    ReplicableGuest, ReplicationError, ReplicationServices, ReplicationSourceParams, Result,
     control_stream::{receive_message, send_console, send_message},
     dirty_page_readers::DirtyPageReader,
     micros, millis,
@@ -67,8 +67,8 @@ impl MigrationSource {
     /// Starts tracking and connects. Reports `PeerReady`, `PeerRefused` or `SessionLost`. `bandwidth` limits the
     /// copying, in bytes per second.
     #[must_use]
-    pub fn start(params: SourceParams, bandwidth: Option<u64>) -> Self {
-        let SourceParams { services, guest, header, to, events } = params;
+    pub fn start(params: ReplicationSourceParams, bandwidth: Option<u64>) -> Self {
+        let ReplicationSourceParams { services, guest, header, to, events } = params;
         let pending = Mutex::new(PageSet::empty(header.pages));
         let session = Arc::new(MigrationSourceSession {
             background: PageSendLimiter::background(&services, to, bandwidth),

@@ -31,7 +31,7 @@ const CONTROL_PRIORITY: i32 = 10;
 const PAGES_PRIORITY: i32 = -10;
 
 /// The parameters of a session that sends a guest to another node.
-pub struct SourceParams {
+pub struct ReplicationSourceParams {
     /// This node's services.
     pub services: ReplicationServices,
     /// The guest to copy.

@@ -9,14 +9,14 @@ use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
     limits::{LOST_AFTER_MS, PAIR_FENCE_MS},
     text_sanitizing::sanitize,
-    vm::{DesiredState, PendingTakeover, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, PendingTakeover, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
     Millis, VmActivity,
     events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent},
-    replicated_state_view::{VmRecord, VmReplicatedStateView},
-    role::{Discarding, IdleRole, RoleTransition, VmRole},
+    replicated_state_view::{VmRecord, VmReplicatedState},
+    role::{DestroyingMachineRole, IdleRole, RoleTransition, VmRole},
 };
 
 /// Minimum time between a refused proposal and the next one, in milliseconds; the view must have caught up, too. Every
@@ -134,7 +134,7 @@ pub struct VmCore {
     pub(crate) vm: VmId,
     pub(crate) limits: VmTimeouts,
     pub(crate) now: Millis,
-    pub(crate) view: VmReplicatedStateView,
+    pub(crate) view: VmReplicatedState,
     pub(crate) role: VmRole,
     /// The generation for which the gate is open, according to the effects so far.
     gate: Option<Generation>,
@@ -192,7 +192,7 @@ impl VmCore {
             vm,
             limits,
             now: 0,
-            view: VmReplicatedStateView::EMPTY,
+            view: VmReplicatedState::EMPTY,
             role: VmRole::Idle(IdleRole::new(0)),
             gate: None,
             fenced: false,
@@ -344,7 +344,7 @@ impl VmCore {
 
     /// The newest known state.
     #[must_use]
-    pub fn view(&self) -> &VmReplicatedStateView {
+    pub fn view(&self) -> &VmReplicatedState {
         &self.view
     }
 
@@ -395,7 +395,7 @@ impl VmCore {
         }
     }
 
-    fn update_view(&mut self, view: VmReplicatedStateView) {
+    fn update_view(&mut self, view: VmReplicatedState) {
         self.view = view;
         self.confirmed
             .take_if(|confirmation| !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record)));
@@ -440,7 +440,7 @@ impl VmCore {
         // First, because an obsolete proposal would block the next one.
         self.withdraw_obsolete(fx);
         for _ in 0..TRANSITIONS_MAX {
-            let role = mem::replace(&mut self.role, VmRole::Discarding(Discarding));
+            let role = mem::replace(&mut self.role, VmRole::Discarding(DestroyingMachineRole));
             match role.step(self, fx) {
                 RoleTransition::Stay(role) => {
                     self.role = role;
@@ -465,8 +465,9 @@ impl VmCore {
     /// secondary does not take over a guest that hangs there, too.
     fn report_hang(&mut self, fx: &mut Effects) {
         let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_));
-        let lasts =
-            |record: &&VmRecord| record.owned_by(self.me) && record.desired != (DesiredState::Stopped { force: true });
+        let lasts = |record: &&VmRecord| {
+            record.owned_by(self.me) && record.desired != (DesiredVmState::Stopped { force: true })
+        };
         let Some(record) = self.view.vm.as_ref().filter(lasts).filter(|_| self.hung && runs) else { return };
         let (vm, expect, incarnation) = (self.vm, record.generation, self.me.incarnation);
         self.propose(fx, VmCommand::Hung { vm, expect, incarnation });
@@ -636,7 +637,7 @@ impl VmCore {
     pub(crate) fn discard(&mut self, fx: &mut Effects) -> RoleTransition {
         self.close_gate(fx);
         fx.push(VmEffect::Discard);
-        RoleTransition::Switch(VmRole::Discarding(Discarding))
+        RoleTransition::Switch(VmRole::Discarding(DestroyingMachineRole))
     }
 
     /// True if nothing new may begin here.
@@ -650,12 +651,12 @@ impl VmCore {
     }
 
     /// The cause to record for a guest that has powered itself off.
-    pub(crate) fn power_off_cause(&self, record: &VmRecord) -> StopCause {
+    pub(crate) fn power_off_cause(&self, record: &VmRecord) -> VmStopCause {
         match record.desired {
-            DesiredState::Stopped { .. } => StopCause::Operator,
+            DesiredVmState::Stopped { .. } => VmStopCause::Operator,
             // The daemon shut it down, and it should run again afterwards.
-            DesiredState::Running if self.powering_off => StopCause::DaemonEnded,
-            DesiredState::Running => StopCause::GuestPowerOff,
+            DesiredVmState::Running if self.powering_off => VmStopCause::DaemonEnded,
+            DesiredVmState::Running => VmStopCause::GuestPowerOff,
         }
     }
 
@@ -690,7 +691,7 @@ impl VmRecord {
             (VmCommand::Claim { .. }, _) => {
                 // It was granted, so the VM was wanted running and at home then, whatever this older copy of the log
                 // says.
-                (self.desired, self.home) = (DesiredState::Running, me.node);
+                (self.desired, self.home) = (DesiredVmState::Running, me.node);
                 VmOwnershipPhase::Running { owner: me }
             }
             (VmCommand::Continue { .. }, _) => {
@@ -736,7 +737,7 @@ impl VmRecord {
                 return true;
             }
             (VmCommand::Hung { .. }, _) => {
-                self.desired = DesiredState::Stopped { force: true };
+                self.desired = DesiredVmState::Stopped { force: true };
                 return true;
             }
             (VmCommand::EndPair { op, .. }, _) => {
@@ -777,7 +778,8 @@ fn truncate_reason(mut command: VmCommand) -> VmCommand {
     | VmCommand::CallOff { reason, .. }
     | VmCommand::EndPair { reason, .. }
     | VmCommand::TakeOver { reason, .. }
-    | VmCommand::Release { cause: StopCause::QemuEnded(reason) | StopCause::StartFailed(reason), .. } = &mut command
+    | VmCommand::Release { cause: VmStopCause::QemuEnded(reason) | VmStopCause::StartFailed(reason), .. } =
+        &mut command
     {
         *reason = sanitize(reason);
     }

@@ -8,7 +8,7 @@ use pollux_state::{
     operation::MigrationReport,
 };
 
-use crate::{Millis, migration_messages::StandbyDevices, replicated_state_view::VmReplicatedStateView};
+use crate::{Millis, migration_messages::StandbyDevices, replicated_state_view::VmReplicatedState};
 
 /// Matches a request of the core with its result. Unique within one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,7 +18,7 @@ pub struct VmEffectTicket(pub u64);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VmEvent {
     /// The local copy of the log has been applied this far.
-    ViewUpdated(VmReplicatedStateView),
+    ViewUpdated(VmReplicatedState),
     /// A proposal is in the log, with this outcome. The shell repeats a proposal until it has this, or until the
     /// proposal is withdrawn.
     ProposalApplied {

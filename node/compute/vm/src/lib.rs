@@ -3,7 +3,7 @@
 //! It must never depend on a clock, I/O or tasks; `no_std` enforces that. The shell (`pollux_agent`) selects an event,
 //! applies it with [`VmCore::on`] and executes the [`VmEffect`]s; the simulator does the same with a fake guest.
 //!
-//! **Decisions come from the log alone.** The core holds the latest [`VmReplicatedStateView`] of its VM and reconciles its role
+//! **Decisions come from the log alone.** The core holds the latest [`VmReplicatedState`] of its VM and reconciles its role
 //! (`role.rs`) with it. Until an entry is committed, the core does only what every outcome allows (safety rule 2). A
 //! proposal's result is also a committed decision; using it avoids waiting for the local log on the hot path.
 //!
@@ -38,7 +38,7 @@ mod role;
 pub use self::core::{GuestPreservationStatus, PreviousDaemonLeftovers, VmCore, VmTimeouts};
 pub use activity::VmActivity;
 pub use events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent};
-pub use replicated_state_view::VmReplicatedStateView;
+pub use replicated_state_view::VmReplicatedState;
 
 /// Milliseconds since an arbitrary point in this daemon's incarnation.
 pub type Millis = u64;

@@ -5,12 +5,12 @@ use pollux_state::{
     feature_level::{FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, OperationKind},
-    vm::{DesiredState, LockstepPair, PairReplacementNode, PendingTakeover, Protection, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, LockstepPair, PairReplacementNode, PendingTakeover, Protection, Vm, VmOwnershipPhase},
 };
 
 /// The newest known state of one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VmReplicatedStateView {
+pub struct VmReplicatedState {
     /// The position in the log.
     pub index: u64,
     /// The VM; `None` if unknown or deleted.
@@ -25,7 +25,7 @@ pub struct VmRecord {
     /// The phase of the VM.
     pub phase: VmOwnershipPhase,
     /// The state that the user wants.
-    pub desired: DesiredState,
+    pub desired: DesiredVmState,
     /// The node on which it is to be started.
     pub home: NodeId,
     /// Start it again after a daemon restart.
@@ -64,7 +64,7 @@ pub struct VmRecord {
     pub owner_incarnation: Option<Incarnation>,
 }
 
-impl VmReplicatedStateView {
+impl VmReplicatedState {
     /// Nothing known.
     pub const EMPTY: Self = Self { index: 0, vm: None };
 
@@ -117,7 +117,7 @@ fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
         }
         VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
     };
-    let starts = |vm: &Vm| vm.effective_desired() == DesiredState::Running && nobody_runs(vm);
+    let starts = |vm: &Vm| vm.effective_desired() == DesiredVmState::Running && nobody_runs(vm);
     let ready = |vm: &Vm| vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none());
     let comes_first = |other: &Vm| {
         other.spec.priority < vm.spec.priority && other.home == vm.home && other.failed_starts == 0 && starts(other)

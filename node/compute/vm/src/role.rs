@@ -5,25 +5,25 @@
 
 mod idle;
 mod kept_guest;
+mod lockstep_primary;
 mod migration_source;
 mod migration_target;
 mod pair_change;
-mod pairing;
+mod promotion_to_primary;
 mod releasing;
 mod running;
 mod secondary;
 mod starting;
-mod successor_promotion;
 
 pub(crate) use idle::IdleRole;
 pub(crate) use kept_guest::GuestPreservationRole;
 pub(crate) use migration_source::MigrationSourceRole;
 pub(crate) use migration_target::MigrationTargetRole;
+pub(crate) use promotion_to_primary::PromotedSuccessorRole;
 pub(crate) use releasing::ReleasingRole;
 pub(crate) use running::RunningRole;
 pub(crate) use secondary::SecondaryRole;
 pub(crate) use starting::StartingRole;
-pub(crate) use successor_promotion::PromotedSuccessorRole;
 
 use crate::{Effects, Millis, VmActivity, VmCore, VmEvent};
 
@@ -49,12 +49,12 @@ pub(crate) enum VmRole {
     /// The guest has stopped; that must be committed before its machine is destroyed.
     Releasing(ReleasingRole),
     /// The machine is being destroyed.
-    Discarding(Discarding),
+    Discarding(DestroyingMachineRole),
 }
 
 /// The machine is being destroyed; nothing else happens until it is gone (safety rule 18).
 #[derive(Debug)]
-pub(crate) struct Discarding;
+pub(crate) struct DestroyingMachineRole;
 
 /// The result of a step.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl VmRole {
             Self::Successor(successor) => successor.step(core, fx),
             Self::Keeping(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
-            Self::Discarding(Discarding) => RoleTransition::Stay(Self::Discarding(Discarding)),
+            Self::Discarding(DestroyingMachineRole) => RoleTransition::Stay(Self::Discarding(DestroyingMachineRole)),
         }
     }
 
@@ -103,7 +103,7 @@ impl VmRole {
             Self::Source(source) => source.handle(now, event),
             Self::Sink(sink) => sink.handle(event),
             Self::Secondary(secondary) => secondary.handle(now, event),
-            Self::Discarding(Discarding) => {
+            Self::Discarding(DestroyingMachineRole) => {
                 if event == VmEvent::Discarded {
                     *self = Self::Idle(IdleRole::new(now));
                 }

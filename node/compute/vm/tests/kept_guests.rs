@@ -67,14 +67,14 @@ fn kept_guest_is_restored_only_once() {
 fn guest_that_ran_elsewhere_is_not_restored() {
     let mut rig = VmCoreTestRig::with_kept_guest(5);
     assert!(rig.commit(8, running(OTHER)).is_empty());
-    let fx = rig.commit(9, VmOwnershipPhase::Stopped { cause: StopCause::Operator });
+    let fx = rig.commit(9, VmOwnershipPhase::Stopped { cause: VmStopCause::Operator });
     assert_eq!(rig.reply(&fx, owned(10)), [VmEffect::Launch { standby: false, generation: Generation(10) }]);
 }
 
 #[test]
 fn restored_guest_gets_a_pending_shutdown() {
     let mut rig = VmCoreTestRig::with_kept_guest(5);
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     let fx = rig.commit(5, running(ME_BEFORE));
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::RestoreKept { generation: Generation(6) }]);
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
@@ -90,7 +90,7 @@ fn guest_that_cannot_be_restored_reboots() {
     let fx = rig.wait(LIMITS.restart_ms);
     let fx = if fx.contains(&VmEffect::RestoreKept { generation: Generation(6) }) { fx } else { rig.confirm(&fx, 2) };
     assert_eq!(fx, [VmEffect::RestoreKept { generation: Generation(6) }]);
-    let failure = StopCause::StartFailed("its memory is gone".into());
+    let failure = VmStopCause::StartFailed("its memory is gone".into());
     assert_releases(&rig.send(VmEvent::KeptGuestLost("its memory is gone".into())), &failure);
     rig.record.failed_starts = 1;
     rig.commit(7, VmOwnershipPhase::Stopped { cause: failure });
@@ -111,14 +111,14 @@ fn restored_guest_waits_for_disks_until_timeout() {
     assert!(resumes(&fx), "{fx:?}");
 
     rig.now += LIMITS.kept_guest_ms;
-    assert!(releases_because(&rig.send(failure()), &StopCause::QemuEnded("no replica can be reached".into())));
+    assert!(releases_because(&rig.send(failure()), &VmStopCause::QemuEnded("no replica can be reached".into())));
 }
 
 #[test]
 fn machine_exit_during_resume_is_not_retried() {
     let mut rig = restoring();
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
-    assert_releases(&rig.send(VmEvent::NeverRan("signal 9".into())), &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&rig.send(VmEvent::NeverRan("signal 9".into())), &VmStopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn guest_restarted_elsewhere_is_discarded() {
     rig.send(VmEvent::FenceExpired);
     rig.send(VmEvent::Paused);
     rig.record.home = OTHER.node;
-    let fx = rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::HostLost("n1 fell silent".into()) });
+    let fx = rig.commit(6, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost("n1 fell silent".into()) });
     assert_contains(&fx, &VmEffect::Discard);
 }
 

@@ -24,10 +24,10 @@ fn start_claims_launches_then_resumes() {
 #[test]
 fn stopped_or_remote_vm_is_ignored() {
     let mut rig = VmCoreTestRig::new();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     assert!(rig.publish().is_empty());
 
-    rig.record.desired = DesiredState::Running;
+    rig.record.desired = DesiredVmState::Running;
     rig.record.home = OTHER.node;
     assert!(rig.publish().is_empty());
     assert!(rig.commit(5, running(OTHER)).is_empty());
@@ -63,7 +63,7 @@ fn failed_start_is_retried_with_backoff() {
     let mut rig = VmCoreTestRig::launching();
 
     let fx = rig.send(VmEvent::MachineFailed("no memory".into()));
-    let cause = StopCause::StartFailed("no memory".into());
+    let cause = VmStopCause::StartFailed("no memory".into());
     assert_releases(&fx, &cause);
 
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
@@ -84,11 +84,11 @@ fn powered_off_machine_stays_until_release_commits() {
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     assert!(rig.publish().is_empty(), "the release waits for the flush");
     let fx = rig.send(VmEvent::DisksFlushed);
-    assert_releases(&fx, &StopCause::GuestPowerOff);
+    assert_releases(&fx, &VmStopCause::GuestPowerOff);
     assert!(rig.wait(A_SECOND).is_empty(), "a missing reply is not a success");
 
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.commit(6, STOPPED);
     assert!(rig.send(VmEvent::Discarded).is_empty());
     assert!(rig.core.is_idle());
@@ -97,26 +97,26 @@ fn powered_off_machine_stays_until_release_commits() {
 #[test]
 fn a_stop_presses_the_power_button_once() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
 
     assert_eq!(rig.publish(), [VmEffect::PowerButton]);
     assert!(rig.publish().is_empty());
     assert_eq!(rig.core.gate(), Some(Generation(5)), "the guest may take its time");
 
     rig.send(VmEvent::GuestOff);
-    assert_releases(&rig.send(VmEvent::DisksFlushed), &StopCause::Operator);
+    assert_releases(&rig.send(VmEvent::DisksFlushed), &VmStopCause::Operator);
 }
 
 #[test]
 fn a_forced_stop_does_not_wait_for_the_disks_of_a_guest_that_is_off() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.publish();
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     assert!(rig.send(qemu_killed()).is_empty(), "the flush does not depend on QEMU");
 
-    rig.record.desired = DesiredState::Stopped { force: true };
-    assert_releases(&rig.publish(), &StopCause::Operator);
+    rig.record.desired = DesiredVmState::Stopped { force: true };
+    assert_releases(&rig.publish(), &VmStopCause::Operator);
     assert!(rig.send(VmEvent::DisksFlushed).is_empty(), "once is enough");
 }
 
@@ -130,11 +130,11 @@ fn powered_off_guest_is_discarded_on_ownership_loss() {
 #[test]
 fn forced_stop_releases_without_guest_shutdown() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.desired = DesiredState::Stopped { force: true };
+    rig.record.desired = DesiredVmState::Stopped { force: true };
 
     let fx = rig.publish();
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert_releases(&fx, &StopCause::Operator);
+    assert_releases(&fx, &VmStopCause::Operator);
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 }
 
@@ -143,7 +143,7 @@ fn unexpected_machine_exit_releases_the_vm() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(qemu_killed());
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&fx, &VmStopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn failed_guest_is_released_before_discard() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestFailed("KVM gave up".into()));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert_releases(&fx, &StopCause::QemuEnded("KVM gave up".into()));
+    assert_releases(&fx, &VmStopCause::QemuEnded("KVM gave up".into()));
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 }
 
@@ -165,7 +165,7 @@ fn a_guest_that_hangs_restarts_through_the_log() {
 
     let fx = rig.reply(&fx, owned(5));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert_releases(&fx, &StopCause::Operator);
+    assert_releases(&fx, &VmStopCause::Operator);
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 
     rig.commit(6, STOPPED);
@@ -190,7 +190,7 @@ fn watchdog_has_a_grace_period_after_disk_stall() {
 #[test]
 fn hang_during_shutdown_is_reported() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.publish();
     let fx = rig.send(VmEvent::GuestHung);
     assert!(matches!(proposed(&fx), Some(VmCommand::Hung { .. })), "{fx:?}");
@@ -201,7 +201,7 @@ fn failed_resume_releases_the_vm() {
     let mut rig = VmCoreTestRig::launching();
     rig.send(VmEvent::MachineReady);
     assert_eq!(rig.core.gate(), Some(Generation(5)));
-    assert_releases(&rig.send(VmEvent::NotResumed("no bridge".into())), &StopCause::QemuEnded("no bridge".into()));
+    assert_releases(&rig.send(VmEvent::NotResumed("no bridge".into())), &VmStopCause::QemuEnded("no bridge".into()));
     assert_eq!(rig.core.gate(), None);
 }
 
@@ -209,7 +209,7 @@ fn failed_resume_releases_the_vm() {
 fn long_exit_reason_is_truncated() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::MachineExited("x".repeat(100_000)));
-    let Some(VmCommand::Release { cause: StopCause::QemuEnded(why), .. }) = proposed(&fx) else { panic!("{fx:?}") };
+    let Some(VmCommand::Release { cause: VmStopCause::QemuEnded(why), .. }) = proposed(&fx) else { panic!("{fx:?}") };
     assert_eq!(why.len(), pollux_state::limits::TEXT_MAX);
 }
 
@@ -237,7 +237,7 @@ fn a_proposal_is_withdrawn_when_its_generation_has_passed() {
 fn granted_claim_overrides_a_stale_view() {
     let mut rig = VmCoreTestRig::new();
     let claim = rig.commit(4, STOPPED);
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.publish();
 
     // The log has a start request and then the claim; the local view lags behind.
@@ -247,7 +247,7 @@ fn granted_claim_overrides_a_stale_view() {
 #[test]
 fn an_older_view_changes_nothing() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    assert!(rig.send(VmEvent::ViewUpdated(VmReplicatedStateView::EMPTY)).is_empty());
+    assert!(rig.send(VmEvent::ViewUpdated(VmReplicatedState::EMPTY)).is_empty());
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 }
 
@@ -295,7 +295,7 @@ fn vm_of_earlier_incarnation_is_reclaimed_or_released() {
 
     let mut rig = VmCoreTestRig::new();
     rig.record.autostart = false;
-    assert_releases(&rig.commit(4, running(ME_BEFORE)), &StopCause::DaemonEnded);
+    assert_releases(&rig.commit(4, running(ME_BEFORE)), &VmStopCause::DaemonEnded);
 }
 
 #[test]
@@ -305,11 +305,11 @@ fn host_shutdown_powers_guest_off_for_later_restart() {
     assert_eq!(rig.wait(6_000), [VmEffect::PowerButton], "it may not have seen the first one");
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     let fx = rig.send(VmEvent::DisksFlushed);
-    assert_releases(&fx, &StopCause::DaemonEnded);
+    assert_releases(&fx, &VmStopCause::DaemonEnded);
 
     // An exiting daemon does not restart it.
     rig.reply(&fx, owned(6));
-    rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::DaemonEnded });
+    rig.commit(6, VmOwnershipPhase::Stopped { cause: VmStopCause::DaemonEnded });
     rig.send(VmEvent::Discarded);
     assert!(proposal(&rig.wait(60_000)).is_none());
 }

@@ -180,7 +180,7 @@ fn unprotect_ends_the_pair_and_stop_needs_no_secondary() {
     assert!(ends_pair(&rig.publish()));
 
     let mut rig = protected();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.publish();
     assert_contains(&rig.send(VmEvent::GuestOff), &VmEffect::FlushDisks);
 }

@@ -153,7 +153,7 @@ fn cancel_or_stop_aborts_the_migration() {
     assert!(aborts_because(&rig.publish(), "cancelled"));
 
     let mut rig = copying();
-    rig.record.desired = DesiredState::Stopped { force: false };
+    rig.record.desired = DesiredVmState::Stopped { force: false };
     let fx = rig.publish();
     assert_aborts(&fx, "stopped");
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::PowerButton]);
@@ -205,7 +205,11 @@ fn machine_exit_before_handover_releases_the_vm() {
     for ends in [VmEvent::MachineExited, VmEvent::GuestFailed] {
         for mut rig in [connecting(), copying(), probing().0, pausing()] {
             let fx = rig.send(ends("signal 9".into()));
-            assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{}: {fx:?}", rig.core.activity());
+            assert!(
+                releases_because(&fx, &VmStopCause::QemuEnded("signal 9".into())),
+                "{}: {fx:?}",
+                rig.core.activity()
+            );
             assert_eq!(rig.core.gate(), None);
         }
     }
@@ -220,7 +224,7 @@ fn failed_guest_is_not_resumed_after_hand_back() {
     rig.commit(6, arriving_there());
 
     let fx = rig.commit(7, running(ME));
-    assert!(!resumes(&fx) && releases_because(&fx, &StopCause::QemuEnded("KVM gave up".into())), "{fx:?}");
+    assert!(!resumes(&fx) && releases_because(&fx, &VmStopCause::QemuEnded("KVM gave up".into())), "{fx:?}");
 }
 
 /// Its final message may be in flight, in which case the guest survives on the target.
@@ -230,7 +234,7 @@ fn machine_exit_during_handover_waits_for_its_result() {
     let fx = rig.send(qemu_killed());
     assert_eq!(proposed(&fx), None, "{fx:?}");
     let fx = rig.send(VmEvent::HandOverFailed("no device state".into()));
-    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&fx, &VmStopCause::QemuEnded("signal 9".into()));
 
     let mut rig = handing_over();
     rig.send(qemu_killed());
@@ -249,7 +253,7 @@ fn source_without_machine_aborts_only_on_target_timeout() {
             rig.publish()
         },
         |rig| {
-            rig.record.desired = DesiredState::Stopped { force: false };
+            rig.record.desired = DesiredVmState::Stopped { force: false };
             rig.publish()
         },
     ];
@@ -298,7 +302,7 @@ fn machine_exit_after_handover_matters_only_on_hand_back() {
     assert!(rig.send(qemu_killed()).is_empty(), "the guest is alive at the target");
 
     rig.commit(6, arriving_there());
-    assert_releases(&rig.commit(7, running(ME)), &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&rig.commit(7, running(ME)), &VmStopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
@@ -309,7 +313,7 @@ fn dead_guest_is_released_despite_a_new_migration() {
     assert_eq!(rig.core.activity(), VmActivity::HandingOver, "the handover's result is pending");
 
     let fx = rig.commit(7, migrating_out(NEXT_OP));
-    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&fx, &VmStopCause::QemuEnded("signal 9".into()));
     assert!(!fx.contains(&VmEffect::Discard), "not before the log agrees");
 }
 

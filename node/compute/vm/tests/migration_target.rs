@@ -223,7 +223,7 @@ fn machine_exit_before_resume_hands_back() {
     rig.send(VmEvent::CommittedToRun);
     rig.send(VmEvent::MachineExited("out of memory".into()));
     let fx = rig.send(VmEvent::ResumeUnknown("it may have run".into()));
-    assert_releases(&fx, &StopCause::QemuEnded("it may have run".into()));
+    assert_releases(&fx, &VmStopCause::QemuEnded("it may have run".into()));
 }
 
 #[test]
@@ -243,10 +243,10 @@ fn expired_confirmation_does_not_resume_the_guest() {
 #[test]
 fn target_executes_stop_requested_during_arrival() {
     let (mut rig, _) = arrived();
-    rig.record.desired = DesiredState::Stopped { force: true };
+    rig.record.desired = DesiredVmState::Stopped { force: true };
     rig.record.home = OTHER.node;
     let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME });
-    assert_releases(&fx, &StopCause::Operator);
+    assert_releases(&fx, &VmStopCause::Operator);
     let fx = rig.reply(&fx, owned(7));
     assert!(matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::Discard]), "the arrival is withdrawn: {fx:?}");
 }
@@ -254,7 +254,7 @@ fn target_executes_stop_requested_during_arrival() {
 #[test]
 fn machine_exit_after_resume_releases_the_vm() {
     let (mut rig, _) = arrived();
-    assert_releases(&rig.send(qemu_killed()), &StopCause::QemuEnded("signal 9".into()));
+    assert_releases(&rig.send(qemu_killed()), &VmStopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
@@ -294,6 +294,6 @@ fn target_restart_after_possible_resume_does_not_hand_back() {
     for unused_standby in [None, Some(NEXT_OP)] {
         let mut rig = VmCoreTestRig::after_restart(unused_standby);
         let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
-        assert_releases(&fx, &StopCause::DaemonEnded);
+        assert_releases(&fx, &VmStopCause::DaemonEnded);
     }
 }

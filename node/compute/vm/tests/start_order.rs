@@ -61,7 +61,7 @@ impl SingleNodeClusterLog {
             windows: false,
             priority,
         };
-        let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+        let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let Outcome::Created(vm) = created else { panic!("{created:?}") };
         vm
     }
@@ -72,7 +72,7 @@ impl SingleNodeClusterLog {
 
     /// True if the VM lets others start first.
     fn waits(&self, vm: VmId) -> bool {
-        VmReplicatedStateView::from_state(&self.state, self.index, vm).vm.expect("it is there").yields_to_priority
+        VmReplicatedState::from_state(&self.state, self.index, vm).vm.expect("it is there").yields_to_priority
     }
 }
 
@@ -98,7 +98,7 @@ fn nobody_waits_for_a_vm_that_fails_to_start() {
     let mut log = SingleNodeClusterLog::bootstrap();
     let (high, low) = (log.create("high", VmPlacementPriority::High), log.create("low", VmPlacementPriority::Low));
     log.claim(high, 0, FIRST_INCARNATION);
-    let cause = StopCause::StartFailed("no kernel".into());
+    let cause = VmStopCause::StartFailed("no kernel".into());
     log.accept(VmCommand::Release { vm: high, expect: Generation(1), incarnation: FIRST_INCARNATION, cause }.into());
     assert!(!log.waits(low));
 }

@@ -107,7 +107,7 @@ fn secondary_hands_back_if_copy_is_lost_before_resume() {
     // If the owner has nothing either, an entry excludes it before the guest boots.
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
     let fx = rig.wait(1);
-    assert!(matches!(proposed(&fx), Some(VmCommand::Release { cause: StopCause::StartFailed(_), .. })), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { cause: VmStopCause::StartFailed(_), .. })), "{fx:?}");
 }
 
 /// Its disk is full, or hangs. The owner's host may be dead, and this is the last copy.
@@ -149,7 +149,7 @@ fn a_guest_that_was_taken_over_waits_for_its_disks() {
     assert!(resumes(&fx), "{fx:?}");
 
     rig.now += 2 * LIMITS.take_over_ms;
-    assert!(releases_because(&rig.send(failure()), &StopCause::QemuEnded("no answer for 5000 ms".into())));
+    assert!(releases_because(&rig.send(failure()), &VmStopCause::QemuEnded("no answer for 5000 ms".into())));
 }
 
 /// Some of its nodes are older, and their owners keep nothing.

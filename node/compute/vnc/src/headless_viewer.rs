@@ -10,7 +10,7 @@ use crate::{
     rfb::{self, HELLO, PixelFormat, RAW, RfbReader, SIZE},
     screenshot::Screenshot,
     server_message_parser::RfbUpdateParser,
-    viewer_messages::{Key, Pointer, ViewerMessage, encode},
+    viewer_messages::{KeyboardKey, MouseState, ViewerMessage, encode},
 };
 
 /// A connection to a screen. It has no time limits of its own.
@@ -75,7 +75,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
     /// # Errors
     /// The connection ends.
     pub async fn press(&mut self, KeyChord(keys): &KeyChord) -> io::Result<()> {
-        let key = |down| move |symbol: &u32| ViewerMessage::Key { key: Key { symbol: *symbol, scancode: None }, down };
+        let key = |down| {
+            move |symbol: &u32| ViewerMessage::Key { key: KeyboardKey { symbol: *symbol, scancode: None }, down }
+        };
         let all: Vec<_> = keys.iter().map(key(true)).chain(keys.iter().rev().map(key(false))).collect();
         self.send(&all).await
     }
@@ -85,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
     /// # Errors
     /// The connection ends.
     pub async fn click(&mut self, position: (u16, u16)) -> io::Result<()> {
-        self.send(&[0, 1, 0].map(|buttons| ViewerMessage::Pointer(Pointer { buttons, position }))).await
+        self.send(&[0, 1, 0].map(|buttons| ViewerMessage::Pointer(MouseState { buttons, position }))).await
     }
 
     /// Waits until a [`VncRelay`](crate::VncRelay) has delivered all input, and closed the connection.

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::viewer_messages::{Key, Pointer, ViewerMessage, encode};
+use crate::viewer_messages::{KeyboardKey, MouseState, ViewerMessage, encode};
 
 /// Number of queued events at which the viewer is blocked.
 const QUEUE_MAX: usize = 1024;
@@ -15,9 +15,9 @@ const HELD_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum VncInputEvent {
-    Stroke(Key),
-    Modifier { key: Key, down: bool },
-    Pointer(Pointer),
+    Stroke(KeyboardKey),
+    Modifier { key: KeyboardKey, down: bool },
+    Pointer(MouseState),
 }
 
 /// Pending input. One event is in flight at a time, so at most one is in doubt when a machine dies.
@@ -27,11 +27,11 @@ pub(crate) struct VncInputQueue {
     /// The first event is in flight.
     is_sent: bool,
     /// The keys and buttons that the guest knows as down.
-    held: Vec<Key>,
-    pointer: Option<Pointer>,
+    held: Vec<KeyboardKey>,
+    pointer: Option<MouseState>,
 }
 
-fn is_modifier(key: Key) -> bool {
+fn is_modifier(key: KeyboardKey) -> bool {
     match key.scancode {
         // Shift, Ctrl, Alt and the system key, left and right.
         Some(scancode) => [0x2a, 0x36, 0x1d, 0x9d, 0x38, 0xb8, 0xdb, 0xdc].contains(&scancode),
@@ -41,7 +41,7 @@ fn is_modifier(key: Key) -> bool {
 }
 
 impl VncInputQueue {
-    pub(crate) fn key(&mut self, key: Key, down: bool) {
+    pub(crate) fn key(&mut self, key: KeyboardKey, down: bool) {
         if is_modifier(key) {
             self.queue.push_back(VncInputEvent::Modifier { key, down });
         } else if down {
@@ -49,7 +49,7 @@ impl VncInputQueue {
         }
     }
 
-    pub(crate) fn pointer(&mut self, now: Pointer) {
+    pub(crate) fn pointer(&mut self, now: MouseState) {
         // Coalesce movements, but keep the positions at which buttons change.
         let moves = |event: &VncInputEvent| matches!(event, VncInputEvent::Pointer(it) if it.buttons == now.buttons);
         if self.queue.len() >= 2 && self.queue.iter().rev().take(2).all(moves) {
@@ -97,7 +97,7 @@ impl VncInputQueue {
     }
 
     /// The keys that may be down once all that waits has arrived, or only some of it.
-    fn modifiers(&self) -> Vec<Key> {
+    fn modifiers(&self) -> Vec<KeyboardKey> {
         let waiting = self.queue.iter().filter_map(|event| match event {
             VncInputEvent::Modifier { key, .. } => Some(*key),
             VncInputEvent::Stroke(_) | VncInputEvent::Pointer(_) => None,
@@ -113,7 +113,7 @@ impl VncInputQueue {
 
     pub(crate) fn release_all(&mut self) {
         let keys = self.modifiers().into_iter().map(|key| VncInputEvent::Modifier { key, down: false });
-        self.queue.extend(keys.chain(self.pointer.map(|it| VncInputEvent::Pointer(Pointer { buttons: 0, ..it }))));
+        self.queue.extend(keys.chain(self.pointer.map(|it| VncInputEvent::Pointer(MouseState { buttons: 0, ..it }))));
     }
 
     /// Discards pending input. The next guest may be the same one, so its modifiers are still released.

@@ -19,24 +19,24 @@ pub(crate) enum ViewerMessage {
     /// It wants the changes of a rectangle, or all of it: the message after its first byte.
     Update([u8; 9]),
     Key {
-        key: Key,
+        key: KeyboardKey,
         down: bool,
     },
-    Pointer(Pointer),
+    Pointer(MouseState),
     /// A guest has no clipboard that QEMU knows of.
     Clipboard,
 }
 
 /// A key: its X11 keysym, and its PC scancode if the viewer knows that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Key {
+pub(crate) struct KeyboardKey {
     pub(crate) symbol: u32,
     pub(crate) scancode: Option<u32>,
 }
 
 /// The buttons that are down, one in each bit, and the position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pointer {
+pub(crate) struct MouseState {
     pub(crate) buttons: u8,
     pub(crate) position: (u16, u16),
 }
@@ -65,13 +65,13 @@ impl ViewerMessage {
             UPDATE => Self::Update(reader.array()?),
             KEY => {
                 let ([down, _, _], symbol) = (reader.array()?, reader.u32()?);
-                Self::Key { key: Key { symbol, scancode: None }, down: down != 0 }
+                Self::Key { key: KeyboardKey { symbol, scancode: None }, down: down != 0 }
             }
-            POINTER => Self::Pointer(Pointer { buttons: reader.u8()?, position: (reader.u16()?, reader.u16()?) }),
+            POINTER => Self::Pointer(MouseState { buttons: reader.u8()?, position: (reader.u16()?, reader.u16()?) }),
             CLIPBOARD => reader.take(3).and_then(|_| reader.text()).map(|_| Self::Clipboard)?,
             QEMU if reader.u8()? == 0 => {
                 let (down, symbol, scancode) = (reader.u16()?, reader.u32()?, reader.u32()?);
-                Self::Key { key: Key { symbol, scancode: Some(scancode) }, down: down != 0 }
+                Self::Key { key: KeyboardKey { symbol, scancode: Some(scancode) }, down: down != 0 }
             }
             _ => return invalid("the viewer sent an unsupported message"),
         })
@@ -86,14 +86,14 @@ impl ViewerMessage {
                 all.iter().for_each(|encoding| into.put_i32(*encoding));
             }
             Self::Update(what) => into.extend([UPDATE].iter().chain(what)),
-            Self::Key { key: Key { symbol, scancode }, down } => {
+            Self::Key { key: KeyboardKey { symbol, scancode }, down } => {
                 into.put_slice(&match scancode {
                     None => [KEY, u8::from(*down), 0, 0],
                     Some(_) => [QEMU, 0, 0, u8::from(*down)],
                 });
                 [symbol].into_iter().chain(scancode).for_each(|number| into.put_u32(*number));
             }
-            Self::Pointer(Pointer { buttons, position: (x, y) }) => {
+            Self::Pointer(MouseState { buttons, position: (x, y) }) => {
                 into.put_slice(&[POINTER, *buttons]);
                 into.put_u16(*x);
                 into.put_u16(*y);

@@ -13,7 +13,7 @@ use pollux_api::{
     VmLog, VmView, VolumeView, WhyView, console::ConsoleStartPosition,
 };
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_http::{Backend, Cluster, console::Duplex};
+use pollux_http::{ApiBackend, Cluster, console::Duplex};
 use pollux_link::JoinToken;
 use pollux_state::{
     ClusterState, Command, VmCommand,
@@ -21,13 +21,13 @@ use pollux_state::{
     id::Owner,
     node::Node,
     operation::{MigrationOptions, Operation, OperationKind},
-    placement::Scheduler,
-    vm::{DesiredState, LockstepPolicy, Protection, Vm, VmOwnershipPhase},
+    placement::VmScheduler,
+    vm::{DesiredVmState, LockstepPolicy, Protection, Vm, VmOwnershipPhase},
 };
 use tokio::sync::watch;
 
 use crate::{
-    api_helpers::{Api, DownNodes, PROPOSE_MS_MAX, READ_MS_MAX, down_nodes, refusal_error},
+    api_helpers::{DaemonApiService, DownNodes, PROPOSE_MS_MAX, READ_MS_MAX, down_nodes, refusal_error},
     monitoring::problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
     name_lookup::{find_host, find_node, find_schedulable_host, find_vm},
     peers::{
@@ -44,7 +44,7 @@ const READ_TIMEOUT_MS: u64 = 5_000;
 /// Maximum lifetime of a join token in seconds: a week.
 const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 
-impl Api {
+impl DaemonApiService {
     async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
         match vm.phase.owner() {
             Some(owner) => rpc_client::query(&self.0, owner.node, ask::Doing(vm.id)).await.unwrap_or_default(),
@@ -93,7 +93,7 @@ impl Api {
     }
 }
 
-impl Backend for Api {
+impl ApiBackend for DaemonApiService {
     fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
@@ -208,7 +208,7 @@ impl Backend for Api {
     }
 }
 
-impl Cluster for Api {
+impl Cluster for DaemonApiService {
     async fn cluster(&self) -> Result<ClusterView, ApiError> {
         let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
         let health = if quorum { self.health().await } else { None };
@@ -346,8 +346,9 @@ impl Cluster for Api {
             let down = down_nodes(self.health().await.as_ref());
             if down.contains(at) {
                 let home = state.name_of(*at).unwrap_or_default();
-                let best =
-                    Scheduler::new(&state, down).best_node(vm_there.into(), None).and_then(|node| state.name_of(node));
+                let best = VmScheduler::new(&state, down)
+                    .best_node(vm_there.into(), None)
+                    .and_then(|node| state.name_of(node));
                 let message = format!("VM {name} would start on {home}, which is down");
                 return Err(ApiError::new(ErrorCode::NodeDown, message).vm(name).node(home).todo(format!(
                     "start it on another node: `pollux vm start {name} --node {}`",
@@ -358,7 +359,7 @@ impl Cluster for Api {
         let drained = state.nodes.get(at).is_some_and(|node| node.drain.is_some());
         let home = if wanted.is_none() && drained && phase.owner().is_none() {
             // Its home is being drained.
-            Scheduler::new(&state, down_nodes(self.health().await.as_ref()))
+            VmScheduler::new(&state, down_nodes(self.health().await.as_ref()))
                 .best_node(find_vm(&state, name)?.into(), None)
         } else {
             wanted
@@ -366,13 +367,13 @@ impl Cluster for Api {
         if matches!(phase, VmOwnershipPhase::Stopped { .. }) {
             crate::vms::migration_preflight::check_startable(&self.0, spec, home.unwrap_or(*at)).await?;
         }
-        self.propose(Command::Vm(VmCommand::SetDesired { vm: *vm, desired: DesiredState::Running, home })).await?;
+        self.propose(Command::Vm(VmCommand::SetDesired { vm: *vm, desired: DesiredVmState::Running, home })).await?;
         self.vm_view_by_name(name).await
     }
 
     async fn stop_vm(&self, name: &str, request: StopVm) -> Result<VmView, ApiError> {
         let vm = find_vm(&*self.state().await, name)?.id;
-        let desired = DesiredState::Stopped { force: request.force };
+        let desired = DesiredVmState::Stopped { force: request.force };
         self.propose(Command::Vm(VmCommand::SetDesired { vm, desired, home: None })).await?;
         self.vm_view_by_name(name).await
     }

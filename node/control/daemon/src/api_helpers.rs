@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    daemon::Daemon,
+    daemon::DaemonContext,
     metrics::{self, ProposalOutcome},
 };
 
@@ -33,9 +33,9 @@ pub(crate) const READ_MS_MAX: u64 = 2_000;
 const HEALTH_MS_MAX: u64 = 1_000;
 
 /// The daemon's implementation of the API.
-pub(crate) struct Api(pub(crate) Arc<Daemon>);
+pub(crate) struct DaemonApiService(pub(crate) Arc<DaemonContext>);
 
-impl Api {
+impl DaemonApiService {
     pub(crate) fn consensus(&self) -> &Consensus {
         &self.0.consensus
     }
@@ -83,7 +83,7 @@ impl Api {
 }
 
 /// Waits, with a timeout, until this node has applied the log up to `index`.
-pub(crate) async fn wait_applied(daemon: &Daemon, index: u64) {
+pub(crate) async fn wait_applied(daemon: &DaemonContext, index: u64) {
     let mut applied = daemon.consensus.watch();
     let reached = applied.wait_for(|view| view.applied >= index);
     if timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
@@ -92,7 +92,7 @@ pub(crate) async fn wait_applied(daemon: &Daemon, index: u64) {
 }
 
 /// A command as a proposal of this node.
-pub(crate) fn proposal(daemon: &Daemon, id: OpId, command: Command) -> Proposal {
+pub(crate) fn proposal(daemon: &DaemonContext, id: OpId, command: Command) -> Proposal {
     // Fault injection uses the host clock, which injected faults do not skew.
     let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
     Proposal { id, by: daemon.identity.node(), at, user: caller::current().map(|user| user.name), command }
@@ -100,7 +100,7 @@ pub(crate) fn proposal(daemon: &Daemon, id: OpId, command: Command) -> Proposal 
 
 /// Applies the commands to a copy of the state without proposing them. Fails with the first refusal.
 pub(crate) fn dry_run_commands<'a>(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     commands: impl IntoIterator<Item = &'a Command>,
 ) -> Result<ClusterState, ApiError> {
@@ -113,14 +113,14 @@ pub(crate) fn dry_run_commands<'a>(
 }
 
 /// Proposes a command; returns its outcome and log index.
-pub(crate) async fn propose(daemon: &Daemon, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
+pub(crate) async fn propose(daemon: &DaemonContext, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
     submit(daemon, proposal(daemon, id, command), None).await
 }
 
 /// Submits a [`proposal`]; returns its outcome and log index. With `lost`, it commits only while the leader finds that
 /// node unresponsive.
 pub(crate) async fn submit(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     proposal: Proposal,
     lost: Option<NodeId>,
 ) -> Result<(Outcome, u64), ApiError> {
@@ -140,7 +140,7 @@ pub(crate) async fn submit(
 }
 
 /// Refuses work that needs a connection to the guests or replicas of other nodes, which a witness does not get.
-pub(crate) fn reject_on_witness(daemon: &Daemon, what: &str) -> Result<(), ApiError> {
+pub(crate) fn reject_on_witness(daemon: &DaemonContext, what: &str) -> Result<(), ApiError> {
     if !daemon.is_witness() {
         return Ok(());
     }

@@ -29,7 +29,7 @@ use pollux_state::{
 
 use self::target::FaultTarget;
 use crate::{
-    api_helpers::{Api, refusal_error},
+    api_helpers::{DaemonApiService, refusal_error},
     name_lookup::find_node,
     peers::{
         rpc::{FaultRequest, ask},
@@ -41,7 +41,7 @@ pub(crate) use apply_fault::check_injectable;
 pub(crate) use injector::{inject_local, run_injector};
 pub(crate) use restart_delay::delay_startup;
 
-impl Chaos for Api {
+impl Chaos for DaemonApiService {
     async fn chaos(&self) -> Result<ChaosView, ApiError> {
         let state = self.state().await;
         Ok(view(&state, host_ms()))

@@ -27,12 +27,12 @@ use crate::{
 };
 
 /// A function that handles an RPC to this node.
-pub(crate) type RpcHandler = for<'a> fn(&'a Daemon, RpcRequest) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
+pub(crate) type RpcHandler = for<'a> fn(&'a DaemonContext, RpcRequest) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
 
 /// The shared state of a running daemon.
-pub(crate) struct Daemon {
+pub(crate) struct DaemonContext {
     /// For tasks that outlive the request that started them.
-    pub(crate) weak_self: Weak<Daemon>,
+    pub(crate) weak_self: Weak<DaemonContext>,
     pub(crate) identity: NodeTlsIdentity,
     /// Its state directory.
     pub(crate) dir: StateDir,
@@ -62,7 +62,7 @@ pub(crate) struct Daemon {
     pub(crate) volumes: OnceLock<NodeStorage>,
 }
 
-impl Daemon {
+impl DaemonContext {
     /// The state that this node has applied.
     pub(crate) fn applied(&self) -> Arc<ClusterState> {
         self.consensus.watch().borrow().state.clone()

@@ -12,18 +12,18 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::Node,
     operation::VolumeMigratingWithVm,
-    placement::Scheduler,
+    placement::VmScheduler,
     vm::{Vm, VmSpec},
 };
 use pollux_wire::rpc_error_codes::BoxError;
 
 use crate::{
-    api_helpers::{self, Api},
+    api_helpers::{self, DaemonApiService},
     peers::{rpc::ask, rpc_client},
     vms::secondary_candidates,
 };
 
-impl LeaderContext for Api {
+impl LeaderContext for DaemonApiService {
     fn node(&self) -> NodeId {
         self.0.identity.node()
     }
@@ -99,7 +99,7 @@ impl LeaderContext for Api {
         &'a self,
         state: &'a ClusterState,
         health: &'a NodeHealthMap,
-        scheduler: &'a Scheduler<'_>,
+        scheduler: &'a VmScheduler<'_>,
         vm: &'a Vm,
         from: NodeId,
     ) -> BoxFuture<'a, Result<NodeId, BoxError>> {

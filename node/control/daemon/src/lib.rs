@@ -8,7 +8,7 @@
 //!   stop:  VMs (machines exit) -> API -> consensus -> link
 //! ```
 //!
-//! **In:** user requests ([`pollux_http::Backend`]) and RPCs from other daemons. **Out:** proposals, responses and
+//! **In:** user requests ([`pollux_http::ApiBackend`]) and RPCs from other daemons. **Out:** proposals, responses and
 //! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops.
 //!
 //! It must never depend on the CLI: the binary passes in its settings ([`DaemonRunConfig`]).
@@ -45,6 +45,6 @@ pub use lifecycle::shutdown::ShutdownSignal;
 pub use lifecycle::startup_entries::{begin_incarnation, bootstrap_cluster, confirm_current};
 pub use nodes::host_check::check;
 pub use nodes::quorum_loss_recovery::{ClusterRecoveryError, plan, recover, rejoin};
-pub use nodes::witness_disk_check::check as check_witness;
+pub use nodes::witness_disk_durability::check as check_witness;
 pub use pollux_agent::qemu::QemuUidRange;
 pub use pollux_pools::ScrubSettings;

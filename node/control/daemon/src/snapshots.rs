@@ -5,19 +5,19 @@ mod capture;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{ApiError, CloneSnapshot, ClonedView, ErrorCode, SnapshotRef, SnapshotView, SnapshotVolume, Subjects};
-use pollux_http::{Backend as _, Snapshots, caller::with_caller};
+use pollux_http::{ApiBackend as _, Snapshots, caller::with_caller};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     command::VolumeRollback,
     feature_level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
     hotplug_ports::HotplugPorts,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
-    vm::{DesiredState, Disk, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
+    vm::{AttachedDisk, DesiredVmState, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
     volume::Volume,
 };
 
 use crate::{
-    api_helpers::{Api, reject_on_witness, starting_error},
+    api_helpers::{DaemonApiService, reject_on_witness, starting_error},
     name_lookup::find_vm,
     peers::{rpc::SnapshotRequest, rpc_client},
     storage::{discard_volumes, find_volume, usage_on},
@@ -28,7 +28,7 @@ use capture::wait_cloned;
 
 pub(crate) use capture::take;
 
-impl Snapshots for Api {
+impl Snapshots for DaemonApiService {
     async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
         Ok(views(&self.applied()))
     }
@@ -82,8 +82,8 @@ impl Snapshots for Api {
     async fn roll_back(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
         let state = self.state().await;
         let (vm, volumes) = resolve_target(&state, &request)?;
-        if let Some(vm) =
-            vm.filter(|vm| vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }))
+        if let Some(vm) = vm
+            .filter(|vm| vm.desired == DesiredVmState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }))
         {
             let name = &vm.spec.name;
             let message = format!("VM {name} is running; its disks cannot be rolled back");
@@ -112,7 +112,7 @@ impl Snapshots for Api {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     async fn run_clone(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
         let state = self.state().await;
         let (user, volumes) = resolve_target(&state, &request.of)?;
@@ -212,14 +212,14 @@ impl Api {
         let identity = CloneIdentity::new(&spec, &of.spec, full_config, self.0.wall.now());
         let result = identity.apply(&self.applied(), &spec, volumes).await;
         let result = result.map_err(|why| ApiError::new(ErrorCode::StorageFailed, why.to_string()).vm(&spec.name))?;
-        let (home, desired) = (of.home, DesiredState::Stopped { force: false });
+        let (home, desired) = (of.home, DesiredVmState::Stopped { force: false });
         self.propose(Command::CreateVm { spec, home, desired }).await?;
         Ok(result)
     }
 
     /// The same VM with the cloned disks and new MAC addresses.
     fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
-        let disk = |disk: &Disk| Some(Disk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
+        let disk = |disk: &AttachedDisk| Some(AttachedDisk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
         let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.new_mac(), ..nic.clone() }).collect();
         // The guest names its NICs after their ports.
         let old_and_new = vm.spec.nics.iter().zip(&nics);
@@ -379,7 +379,7 @@ fn views(state: &ClusterState) -> Vec<SnapshotView> {
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;
-    use pollux_state::{id::Generation, volume::Snapshot};
+    use pollux_state::{id::Generation, volume::VolumeSnapshot};
 
     use super::*;
 
@@ -387,7 +387,7 @@ mod tests {
     fn an_unfinished_snapshot_is_refused_with_the_command_that_deletes_it() {
         let part = |whole| {
             let (of, label, generation) = (VolumeId(1), "monday".to_owned(), Generation(1));
-            Volume { snapshot: Some(Snapshot { of, label, whole, generation, moment: 0 }), ..volume(&[1], &[1]) }
+            Volume { snapshot: Some(VolumeSnapshot { of, label, whole, generation, moment: 0 }), ..volume(&[1], &[1]) }
         };
         let of = |vm: Option<&str>, volume: Option<&str>| SnapshotRef {
             vm: vm.map(str::to_owned),

@@ -131,8 +131,8 @@ impl ApiViewBuilder<'_> {
             id: vm.id.0,
             name: spec.name.clone(),
             desired: match vm.desired {
-                vm::DesiredState::Running => api::Desired::Running,
-                vm::DesiredState::Stopped { .. } => api::Desired::Stopped,
+                vm::DesiredVmState::Running => api::Desired::Running,
+                vm::DesiredVmState::Stopped { .. } => api::Desired::Stopped,
             },
             phase,
             node: vm.phase.owner().map(|owner| self.node_name(owner.node)),
@@ -213,7 +213,7 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::Disk) -> api::DiskView {
+    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::AttachedDisk) -> api::DiskView {
         let volume = self.state.volumes.get(&disk.volume);
         api::DiskView {
             volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
@@ -446,15 +446,15 @@ fn report_view(report: &MigrationReport) -> api::ReportView {
     }
 }
 
-fn stop_cause(cause: &vm::StopCause) -> String {
+fn stop_cause(cause: &vm::VmStopCause) -> String {
     match cause {
-        vm::StopCause::New => "never started".into(),
-        vm::StopCause::GuestPowerOff => "the guest powered off".into(),
-        vm::StopCause::Operator => "stopped by a user".into(),
-        vm::StopCause::DaemonEnded => "its node's daemon exited".into(),
-        vm::StopCause::QemuEnded(why) => format!("QEMU exited: {why}"),
-        vm::StopCause::StartFailed(why) => format!("it could not be started: {why}"),
-        vm::StopCause::HostLost(who) => format!("its host was lost: {who}"),
+        vm::VmStopCause::New => "never started".into(),
+        vm::VmStopCause::GuestPowerOff => "the guest powered off".into(),
+        vm::VmStopCause::Operator => "stopped by a user".into(),
+        vm::VmStopCause::DaemonEnded => "its node's daemon exited".into(),
+        vm::VmStopCause::QemuEnded(why) => format!("QEMU exited: {why}"),
+        vm::VmStopCause::StartFailed(why) => format!("it could not be started: {why}"),
+        vm::VmStopCause::HostLost(who) => format!("its host was lost: {who}"),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pollux_raft::LivenessVerdict;
 use pollux_state::{
-    Command, availability_events::AvailabilityChange, feature_level::AVAILABILITY_SINCE, id::Incarnation,
+    Command, feature_level::AVAILABILITY_SINCE, id::Incarnation, outage_event_dedup::NodeOrQuorumChange,
 };
 use tokio::time::Instant;
 
@@ -30,9 +30,9 @@ pub(crate) async fn watch_hosts(daemon: &dyn LeaderContext) {
         let changes = health.iter().filter_map(|seen| {
             state.nodes.get(&seen.node).filter(|node| node.incarnation != Incarnation::default())?;
             match (seen.verdict, state.availability.down.contains(&seen.node)) {
-                (LivenessVerdict::Down, false) => Some(AvailabilityChange::Down(seen.node)),
+                (LivenessVerdict::Down, false) => Some(NodeOrQuorumChange::Down(seen.node)),
                 // A new leader considers every node alive before its first heartbeat.
-                (LivenessVerdict::Alive, true) if seen.incarnation.is_some() => Some(AvailabilityChange::Up(seen.node)),
+                (LivenessVerdict::Alive, true) if seen.incarnation.is_some() => Some(NodeOrQuorumChange::Up(seen.node)),
                 _ => None,
             }
         });
@@ -60,12 +60,12 @@ pub(crate) async fn watch_quorum(daemon: &dyn LeaderContext) {
         let lost = contact.saturating_duration_since(before);
         if lost >= QUORUM_LOST_AFTER && consensus.status().voters.contains(&daemon.node()) {
             let lost_ms = u64::try_from(lost.as_millis()).unwrap_or(u64::MAX);
-            report(daemon, AvailabilityChange::QuorumRestored { lost_ms, applied }).await;
+            report(daemon, NodeOrQuorumChange::QuorumRestored { lost_ms, applied }).await;
         }
     }
 }
 
-async fn report(daemon: &dyn LeaderContext, what: AvailabilityChange) {
+async fn report(daemon: &dyn LeaderContext, what: NodeOrQuorumChange) {
     let level = daemon.consensus().watch().borrow().state.level;
     if level >= AVAILABILITY_SINCE
         && let Err(error) = daemon.consensus().propose(daemon.proposal(Command::Observed { what }), TIMEOUT).await

@@ -11,8 +11,8 @@ use pollux_state::{
     limits::MIGRATIONS_PER_NODE_MAX,
     node::{DrainSpec, Node},
     operation::OperationResult,
-    placement::{Scheduler, by_priority},
-    vm::{DesiredState, Protection, Vm, VmOwnershipPhase},
+    placement::{VmScheduler, by_priority},
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase},
 };
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -137,7 +137,7 @@ async fn drain_step(
     }
     let health = daemon.read_health().await;
     let down = ha_restart::down_nodes(health.iter().flat_map(BTreeMap::values));
-    let mut scheduler = Scheduler::new(state, down);
+    let mut scheduler = VmScheduler::new(state, down);
     for vm in next {
         let requested = match daemon.migration_target(state, &health, &scheduler, vm, node).await {
             Ok(to) => {
@@ -164,7 +164,7 @@ async fn relocate(daemon: &dyn LeaderContext, state: &ClusterState, vm: &Vm, to:
     if vm.phase.owner().is_none() {
         // Somebody may have stopped it meanwhile.
         let state = daemon.read_state().await;
-        let wanted = |vm: &&Vm| vm.phase.owner().is_none() && vm.desired == DesiredState::Running;
+        let wanted = |vm: &&Vm| vm.phase.owner().is_none() && vm.desired == DesiredVmState::Running;
         let Some(vm) = state.vms.get(&vm.id).filter(wanted) else { return Ok(()) };
         let command = VmCommand::SetDesired { vm: vm.id, desired: vm.desired, home: Some(to) };
         return daemon.change(command.into()).await;

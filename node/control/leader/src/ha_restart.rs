@@ -12,12 +12,12 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use pollux_raft::{LivenessVerdict, NodeHealth};
 use pollux_state::{
     ClusterState, UnixMs, VmCommand,
-    failover_history::HaRestartTiming,
+    failover_history::MeasuredHaRestartDelays,
     ha_settings::HaSuspension,
     id::{Incarnation, NodeId, VmId},
     limits::LEASE_MS,
-    placement::{Scheduler, by_priority},
-    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+    placement::{VmScheduler, by_priority},
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -114,13 +114,13 @@ pub fn suspension(state: &ClusterState, down: &BTreeSet<NodeId>, now: UnixMs) ->
 }
 
 fn is_eligible(vm: &Vm) -> bool {
-    vm.protection != Protection::None && vm.desired == DesiredState::Running && !vm.has_synced_secondary()
+    vm.protection != Protection::None && vm.desired == DesiredVmState::Running && !vm.has_synced_secondary()
 }
 
 /// True if the VM's host is down, or its home failed to start it.
 fn needs_new_host(vm: &Vm, down: &BTreeSet<NodeId>, tried: &FailedNodes) -> bool {
     match &vm.phase {
-        VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(_) } if vm.failed_starts >= STARTS_MAX => {
+        VmOwnershipPhase::Stopped { cause: VmStopCause::StartFailed(_) } if vm.failed_starts >= STARTS_MAX => {
             down.contains(&vm.home) || !tried.get(&vm.id).is_some_and(|tried| tried.contains(&vm.home))
         }
         VmOwnershipPhase::Stopped { .. } => down.contains(&vm.home),
@@ -146,7 +146,7 @@ struct HaRestartAttempt {
 }
 
 /// The context that the concurrent restarts of one poll share.
-struct RestartRound<'a> {
+struct HaRestartRound<'a> {
     daemon: &'a dyn LeaderContext,
     state: &'a ClusterState,
     last_contact: &'a LastContacts,
@@ -166,9 +166,9 @@ async fn restart(
     lost: &[&Vm],
     tried: &FailedNodes,
 ) -> Vec<HaRestartAttempt> {
-    let mut scheduler = Scheduler::new(state, down.clone());
+    let mut scheduler = VmScheduler::new(state, down.clone());
     let (checks, proposals) = (Semaphore::new(CONCURRENCY), Semaphore::new(CONCURRENCY));
-    let round = RestartRound { daemon, state, last_contact, checks, proposals };
+    let round = HaRestartRound { daemon, state, last_contact, checks, proposals };
     let (notify, mut placed) = mpsc::channel(lost.len().max(1));
     let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
     for group in lost.chunk_by(|one, next| one.spec.priority == next.spec.priority) {
@@ -195,7 +195,7 @@ async fn restart(
 }
 
 /// Ranks the nodes that could start each of these VMs, and reserves capacity on the best.
-fn choose<'a>(scheduler: &mut Scheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes) -> Vec<(&'a Vm, Vec<NodeId>)> {
+fn choose<'a>(scheduler: &mut VmScheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes) -> Vec<(&'a Vm, Vec<NodeId>)> {
     let mut chosen = Vec::new();
     for vm in vms.iter().copied() {
         let from = vm.phase.owner().map_or(vm.home, |owner| owner.node);
@@ -219,7 +219,7 @@ fn choose<'a>(scheduler: &mut Scheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes
 /// Restarts a VM on the first of these nodes that can start it. Reports the choice, or that there is none, as soon as
 /// it is known.
 async fn restart_one(
-    round: &RestartRound<'_>,
+    round: &HaRestartRound<'_>,
     vm: &Vm,
     candidates: Vec<NodeId>,
     placed: mpsc::Sender<(VmId, Option<NodeId>)>,
@@ -236,10 +236,10 @@ async fn restart_one(
 }
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
-async fn first_fit(round: &RestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>) -> Option<NodeId> {
+async fn first_fit(round: &HaRestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>) -> Option<NodeId> {
     // If this many hosts are isolated, the VM's network is probably meant to be.
     const ISOLATED_MAX: usize = 8;
-    let RestartRound { daemon, state, .. } = round;
+    let HaRestartRound { daemon, state, .. } = round;
     let mut isolated = Vec::new();
     for to in candidates {
         if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
@@ -257,8 +257,8 @@ async fn first_fit(round: &RestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>) -
 }
 
 /// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.
-async fn propose_restart(round: &RestartRound<'_>, vm: &Vm, to: NodeId) -> bool {
-    let RestartRound { daemon, state, last_contact, .. } = round;
+async fn propose_restart(round: &HaRestartRound<'_>, vm: &Vm, to: NodeId) -> bool {
+    let HaRestartRound { daemon, state, last_contact, .. } = round;
     tracing::info!(
         vm = vm.spec.name,
         to = state.name_of(to),
@@ -266,7 +266,7 @@ async fn propose_restart(round: &RestartRound<'_>, vm: &Vm, to: NodeId) -> bool 
     );
     let last_seen = vm.phase.owner().and_then(|owner| last_contact.get(&owner.node));
     let noticed_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
-    let silence = HaRestartTiming { noticed_ms, ..HaRestartTiming::default() };
+    let silence = MeasuredHaRestartDelays { noticed_ms, ..MeasuredHaRestartDelays::default() };
     let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
     let proposed = daemon.consensus().propose(daemon.proposal(command), RESTART_TIMEOUT).await;
     let why = match proposed.map(|it| it.outcome.into_result()) {

@@ -18,7 +18,7 @@ pub mod draining;
 mod former_lockstep_peers;
 pub mod ha_restart;
 mod last_contact;
-mod pairing;
+mod lockstep_pairing;
 mod secondary_replacement;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -30,7 +30,7 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::Node,
     operation::VolumeMigratingWithVm,
-    placement::Scheduler,
+    placement::VmScheduler,
     vm::{Vm, VmSpec},
 };
 use pollux_wire::rpc_error_codes::BoxError;
@@ -104,7 +104,7 @@ pub trait LeaderContext: Send + Sync {
         &'a self,
         state: &'a ClusterState,
         health: &'a NodeHealthMap,
-        scheduler: &'a Scheduler<'_>,
+        scheduler: &'a VmScheduler<'_>,
         vm: &'a Vm,
         from: NodeId,
     ) -> BoxFuture<'a, Result<NodeId, BoxError>>;
@@ -116,7 +116,7 @@ pub trait LeaderContext: Send + Sync {
 /// Does the leader's work whenever `daemon`'s node leads. Never returns.
 pub async fn lead(daemon: &dyn LeaderContext) {
     tokio::join!(
-        pairing::run(daemon),
+        lockstep_pairing::run(daemon),
         ha_restart::run(daemon),
         draining::run(daemon),
         availability_events::watch_hosts(daemon),

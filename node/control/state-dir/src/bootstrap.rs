@@ -96,7 +96,7 @@ pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<ClusterInitRe
 
 /// A node that joined a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct JoinReport {
+pub struct NodeJoinReport {
     /// The cluster's identity.
     pub cluster: String,
     /// This node's name.
@@ -138,7 +138,7 @@ pub enum NodeJoinError {
 ///
 /// # Errors
 /// [`NodeJoinError`]; the directory can be used again. So can the token, unless the error says otherwise.
-pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<JoinReport, NodeJoinError> {
+pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<NodeJoinReport, NodeJoinError> {
     let dir = StateDir::open(path);
     if dir.is_initialized() {
         return Err(NodeJoinError::AlreadyInitialized(path.to_owned()));
@@ -155,7 +155,7 @@ pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<JoinRe
     };
     dir::write_json(&dir.node_file(), &NodeConfigFile::new(listen))?;
     dir.remove_join_keys()?;
-    Ok(JoinReport {
+    Ok(NodeJoinReport {
         cluster: identity.cluster().to_string(),
         node: identity.name().to_owned(),
         id: identity.node().0,

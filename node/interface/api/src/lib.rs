@@ -6,7 +6,7 @@
 //! (`/v1/...`). Within a version, fields are only added, and readers ignore unknown ones. Requests are strict: an
 //! unknown field is an error. Only `DELETE` ignores unknown query parameters.
 //!
-//! `node/interface/http/src/verbs.rs` lists the endpoints with their request and response types, as does `GET /v1/openapi.json`.
+//! `node/interface/http/src/endpoint_table.rs` lists the endpoints with their request and response types, as does `GET /v1/openapi.json`.
 //! A failed request returns an [`ApiError`].
 //!
 //! Reads of nodes, VMs, pools, volumes and operations return the current state, or fail with `unavailable` without a
@@ -20,6 +20,7 @@
 mod access;
 mod chaos;
 mod cluster;
+mod cluster_problem;
 pub mod console;
 mod error;
 mod event;
@@ -32,15 +33,14 @@ mod node;
 mod operation;
 mod placement_explanation;
 mod pool;
-mod problem;
 mod protection;
 mod replica_verification;
 pub mod request_codec;
+mod resource_usage;
 mod scheduling;
 pub mod size;
 mod snapshot;
 mod update_requests;
-mod usage;
 mod vm;
 mod vm_definition;
 pub mod vm_file;
@@ -56,6 +56,7 @@ pub use chaos::{
     PermissionView, VmFate, VmForecast,
 };
 pub use cluster::{ClusterView, TokenRequest, TokenView};
+pub use cluster_problem::{Problem, ProblemCode, Subjects};
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
@@ -74,19 +75,18 @@ pub use node::{Health, LogState, Lost, NodeRole, NodeView, RejectionCounts, Remo
 pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
 pub use placement_explanation::{PlaceView, RECENT_EVENTS_MAX, WhyView};
 pub use pool::{AddPool, PoolState, PoolView};
-pub use problem::{Problem, ProblemCode, Subjects};
 pub use protection::{
     BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
     SecondaryView, Unprotected,
 };
 pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
+pub use resource_usage::{Usage, UsageView};
 pub use scheduling::{
     Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
     SetHealing,
 };
 pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
 pub use update_requests::{AcceptReplica, RenameVolume, RestartVm, SetVolume};
-pub use usage::{Usage, UsageView};
 pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_spec::{

@@ -18,7 +18,7 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// Content of the file. Every field is optional, and can be given in the request instead.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct VmFile {
+pub struct VmSpecFile {
     /// The VM's name.
     pub name: Option<String>,
     /// Guest memory: MiB, or text with a unit.
@@ -81,13 +81,13 @@ pub struct VmFile {
     pub node: Option<String>,
     /// Affinity rules.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub place: VmFileAffinity,
+    pub place: VmSpecFileAffinity,
 }
 
 /// Affinity rules of a VM. An empty rule allows any node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
-pub struct VmFileAffinity {
+pub struct VmSpecFileAffinity {
     /// On these nodes only.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
@@ -102,9 +102,9 @@ pub struct VmFileAffinity {
     pub together_with: Vec<String>,
 }
 
-impl From<VmFile> for CreateVm {
-    fn from(file: VmFile) -> Self {
-        let VmFileAffinity { nodes, labels, apart_from, together_with } = file.place;
+impl From<VmSpecFile> for CreateVm {
+    fn from(file: VmSpecFile) -> Self {
+        let VmSpecFileAffinity { nodes, labels, apart_from, together_with } = file.place;
         Self {
             name: file.name.unwrap_or_default(),
             memory_mib: file.memory,
@@ -136,7 +136,7 @@ impl From<VmFile> for CreateVm {
     }
 }
 
-impl From<CreateVm> for VmFile {
+impl From<CreateVm> for VmSpecFile {
     fn from(vm: CreateVm) -> Self {
         fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
             (!is_default(&value)).then_some(value)
@@ -170,7 +170,7 @@ impl From<CreateVm> for VmFile {
             start: (!vm.start).then_some(false),
             protect: unless_default(vm.protection),
             node: vm.node,
-            place: VmFileAffinity { nodes, labels, apart_from, together_with },
+            place: VmSpecFileAffinity { nodes, labels, apart_from, together_with },
         }
     }
 }
@@ -178,14 +178,14 @@ impl From<CreateVm> for VmFile {
 /// An invalid VM definition, with location and reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct VmFileError(String);
+pub struct VmSpecFileError(String);
 
-impl VmFile {
+impl VmSpecFile {
     /// Parses a VM definition.
     ///
     /// # Errors
     /// The text does not define a VM.
-    pub fn parse(text: &str) -> Result<Self, VmFileError> {
+    pub fn parse(text: &str) -> Result<Self, VmSpecFileError> {
         let parsed = DeTable::parse(text).and_then(|mut table| {
             for keyword in ["firmware", "watchdog", "priority", "protect"] {
                 if let Some(DeValue::String(word)) = table.get_mut().get_mut(keyword).map(toml::Spanned::get_mut) {
@@ -196,7 +196,7 @@ impl VmFile {
         });
         parsed.map_err(|mut error| {
             error.set_input(Some(text));
-            VmFileError(error.to_string().trim_end().to_owned())
+            VmSpecFileError(error.to_string().trim_end().to_owned())
         })
     }
 
@@ -204,8 +204,8 @@ impl VmFile {
     ///
     /// # Errors
     /// A value has no representation in TOML.
-    pub fn to_text(&self) -> Result<String, VmFileError> {
-        toml::to_string(self).map_err(|error| VmFileError(error.to_string()))
+    pub fn to_text(&self) -> Result<String, VmSpecFileError> {
+        toml::to_string(self).map_err(|error| VmSpecFileError(error.to_string()))
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn parses_a_vm_definition() {
-        let file = VmFile::parse(
+        let file = VmSpecFile::parse(
             r#"
             name = "web"
             memory = "2G"
@@ -270,16 +270,16 @@ mod tests {
         assert_eq!(file.volumes, ["root", "data"]);
         assert_eq!(file.nic.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [None, Some(9000)]);
 
-        let (spec, empty) = (CreateVm::from(file), CreateVm::from(VmFile::default()));
+        let (spec, empty) = (CreateVm::from(file), CreateVm::from(VmSpecFile::default()));
         assert_eq!(empty, serde_json::from_str::<CreateVm>(r#"{"name": ""}"#).unwrap(), "the API's defaults");
-        assert_eq!(CreateVm::from(VmFile::from(spec.clone())), spec);
+        assert_eq!(CreateVm::from(VmSpecFile::from(spec.clone())), spec);
         assert_eq!(empty.clone().with_changes(empty.changes_to(&spec)), spec);
     }
 
     #[test]
     fn firmware_may_be_in_capitals() {
-        assert_eq!(VmFile::parse("firmware = \"UEFI\"").unwrap().firmware, Some(Firmware::Uefi));
-        let wrong = VmFile::parse("firmware = \"EFI\"").unwrap_err().to_string();
+        assert_eq!(VmSpecFile::parse("firmware = \"UEFI\"").unwrap().firmware, Some(Firmware::Uefi));
+        let wrong = VmSpecFile::parse("firmware = \"EFI\"").unwrap_err().to_string();
         assert!(wrong.contains("`uefi`"), "{wrong}");
     }
 }

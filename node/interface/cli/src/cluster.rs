@@ -23,7 +23,7 @@ use super::{
 
 /// Cluster commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
+pub(crate) enum ClusterSubcommand {
     /// Create a cluster with this host as its first node. Needs no daemon; start it afterwards with `pollux node run`.
     #[command(after_help = "Example:\n  pollux cluster init --name n1 --listen 192.0.2.11:7700 && pollux node run")]
     Init(ClusterInitArgs),
@@ -83,16 +83,16 @@ pub(crate) struct JoinTokenArgs {
     witness: bool,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: ClusterCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result<(), CliError> {
     match verb {
-        ClusterCommand::Init(verb) => init(context.format, &verb),
-        ClusterCommand::Token(verb) => token(context, verb).await,
-        ClusterCommand::Status => context.show_read(&context.client.cluster().await?, status_text),
-        ClusterCommand::ShareKey { with } => share_key(context, &with).await,
-        ClusterCommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
-        ClusterCommand::PauseHealing(verb) => healing::pause(context, &verb).await,
-        ClusterCommand::ResumeHealing(verb) => healing::resume(context, &verb).await,
-        ClusterCommand::Balance(verb) => healing::balance(context, &verb).await,
+        ClusterSubcommand::Init(verb) => init(context.format, &verb),
+        ClusterSubcommand::Token(verb) => token(context, verb).await,
+        ClusterSubcommand::Status => context.show_read(&context.client.cluster().await?, status_text),
+        ClusterSubcommand::ShareKey { with } => share_key(context, &with).await,
+        ClusterSubcommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
+        ClusterSubcommand::PauseHealing(verb) => healing::pause(context, &verb).await,
+        ClusterSubcommand::ResumeHealing(verb) => healing::resume(context, &verb).await,
+        ClusterSubcommand::Balance(verb) => healing::balance(context, &verb).await,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{CliContext, exit::CliError, output::show};
 
 /// How a change is applied.
 #[derive(Debug, Default, Args)]
-pub(crate) struct VmChangeApplyOptions {
+pub(crate) struct DryRunAndRevisionArgs {
     /// Validate the change and show its effect, but change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -18,7 +18,7 @@ pub(crate) struct VmChangeApplyOptions {
     if_revision: Option<String>,
 }
 
-impl VmChangeApplyOptions {
+impl DryRunAndRevisionArgs {
     /// Returns the changed VM, or prints the plan of a dry run. Without options it awaits `unconditional`, a request
     /// that older daemons understand, too.
     pub(crate) async fn apply(

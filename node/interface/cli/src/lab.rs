@@ -42,12 +42,12 @@ Cause failures:
 
 /// Lab commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum LabCommand {
+pub(crate) enum LabSubcommand {
     /// Start a lab: a cluster of nodes n1, n2, ... and a host `lan` for clients.
-    Up(Up),
+    Up(LabUpArgs),
     /// Run a command on a node or on `lan`, and return its exit code. `pollux` uses that node's daemon there.
     #[command(after_help = "Example:\n  pollux lab exec n1 -- pollux vm list")]
-    Exec(Exec),
+    Exec(LabExecArgs),
     /// Print shell commands that point `pollux` at a node's daemon.
     #[command(after_help = shell_env::EXAMPLES)]
     Env(LabNodeArgs),
@@ -62,7 +62,7 @@ pub(crate) enum LabCommand {
     /// Stop a node's daemon gracefully, as in a host shutdown.
     Stop(LabNodeArgs),
     /// Freeze a node's daemon.
-    Pause(Pause),
+    Pause(LabPauseArgs),
     /// Resume a paused daemon.
     Resume(LabNodeArgs),
     /// Start a node's daemon again.
@@ -85,7 +85,7 @@ pub(crate) struct LabNameArgs {
 
 /// Arguments of `lab up`.
 #[derive(Debug, Args)]
-pub(crate) struct Up {
+pub(crate) struct LabUpArgs {
     #[command(flatten)]
     lab: LabNameArgs,
     /// Number of nodes, 1 to 30.
@@ -98,7 +98,7 @@ pub(crate) struct Up {
 
 /// Arguments of `lab exec`.
 #[derive(Debug, Args)]
-pub(crate) struct Exec {
+pub(crate) struct LabExecArgs {
     #[command(flatten)]
     lab: LabNameArgs,
     /// A node, or `lan`.
@@ -137,7 +137,7 @@ pub(crate) struct LabNodeArgs {
 
 /// Arguments of `lab pause`.
 #[derive(Debug, Args)]
-pub(crate) struct Pause {
+pub(crate) struct LabPauseArgs {
     #[command(flatten)]
     node: LabNodeArgs,
     /// Freeze its VMs too, as if the whole host stopped.
@@ -145,22 +145,22 @@ pub(crate) struct Pause {
     with_vms: bool,
 }
 
-pub(crate) async fn run(format: OutputFormat, verb: LabCommand) -> Result<(), CliError> {
+pub(crate) async fn run(format: OutputFormat, verb: LabSubcommand) -> Result<(), CliError> {
     match verb {
-        LabCommand::Up(verb) => up(format, verb),
-        LabCommand::Exec(verb) => exec(&verb),
-        LabCommand::Env(verb) => shell_env::export(format, &verb),
-        LabCommand::Web(verb) => web_ui_proxy::run(format, verb).await,
-        LabCommand::Cut(verb) => show_status(format, &Lab::open(&verb.lab.name)?.cut(verb.cable)?),
-        LabCommand::Heal(verb) => show_status(format, &Lab::open(&verb.lab.name)?.heal(verb.cable)?),
-        LabCommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
-        LabCommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
-        LabCommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
-        LabCommand::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),
-        LabCommand::Start(verb) => on_node(format, &verb, |lab, node| lab.start(node)),
-        LabCommand::Restart(verb) => on_node(format, &verb, |lab, node| lab.restart(node)),
-        LabCommand::Status(verb) => show_status(format, &Lab::open(&verb.name)?.status()?),
-        LabCommand::Down(verb) => down(format, &verb.name),
+        LabSubcommand::Up(verb) => up(format, verb),
+        LabSubcommand::Exec(verb) => exec(&verb),
+        LabSubcommand::Env(verb) => shell_env::export(format, &verb),
+        LabSubcommand::Web(verb) => web_ui_proxy::run(format, verb).await,
+        LabSubcommand::Cut(verb) => show_status(format, &Lab::open(&verb.lab.name)?.cut(verb.cable)?),
+        LabSubcommand::Heal(verb) => show_status(format, &Lab::open(&verb.lab.name)?.heal(verb.cable)?),
+        LabSubcommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
+        LabSubcommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
+        LabSubcommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
+        LabSubcommand::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),
+        LabSubcommand::Start(verb) => on_node(format, &verb, |lab, node| lab.start(node)),
+        LabSubcommand::Restart(verb) => on_node(format, &verb, |lab, node| lab.restart(node)),
+        LabSubcommand::Status(verb) => show_status(format, &Lab::open(&verb.name)?.status()?),
+        LabSubcommand::Down(verb) => down(format, &verb.name),
     }
 }
 
@@ -169,7 +169,7 @@ pub(super) fn program() -> Result<PathBuf, CliError> {
     std::env::current_exe().map_err(|error| CliError::cannot("find the path of this program", error))
 }
 
-fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
+fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let program = program()?;
     let daemon = LabDaemonProgram::Pollux(program.clone());
     let status = Lab::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
@@ -180,7 +180,7 @@ fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
 }
 
 /// Replaces this process with the command, so signals, terminal and exit code pass through.
-fn exec(verb: &Exec) -> Result<(), CliError> {
+fn exec(verb: &LabExecArgs) -> Result<(), CliError> {
     let mut command = Lab::open(&verb.lab.name)?.host(&verb.host)?.command(&verb.command);
     Err(CliError::cannot("run `ip netns exec`", command.exec()).todo("install the package iproute2"))
 }

@@ -23,7 +23,6 @@ mod confirm;
 mod dry_run;
 mod events;
 mod exit;
-mod follow;
 mod fullscreen_detection;
 mod in_process_commands;
 mod lab;
@@ -33,8 +32,9 @@ mod name_completion;
 mod no_daemon_hint;
 mod node;
 mod op;
+mod operation_progress;
 mod output;
-mod parse;
+mod parse_command_line;
 mod polling;
 mod pool;
 mod pool_selection;
@@ -56,7 +56,7 @@ mod volume;
 use std::{env, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Parser, Subcommand};
-use pollux_http::{DEFAULT_SOCKET, client::Client};
+use pollux_http::{DEFAULT_SOCKET, client::ApiClient};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
@@ -123,28 +123,28 @@ struct Cli {
 enum CliCommand {
     /// The cluster: create it, admit nodes, check its health.
     #[command(subcommand, arg_required_else_help = true)]
-    Cluster(cluster::ClusterCommand),
+    Cluster(cluster::ClusterSubcommand),
     /// Nodes: join, run the daemon, list, drain, remove.
     #[command(subcommand, arg_required_else_help = true)]
-    Node(node::NodeCommand),
+    Node(node::NodeSubcommand),
     /// Virtual machines: create, start, stop, migrate, protect.
     #[command(subcommand, arg_required_else_help = true)]
-    Vm(vm::VmCommand),
+    Vm(vm::VmSubcommand),
     /// Pools: storage on the nodes for the replicas of volumes.
     #[command(subcommand, arg_required_else_help = true)]
-    Pool(pool::PoolCommand),
+    Pool(pool::PoolSubcommand),
     /// Volumes: virtual disks with up to three replicas.
     #[command(subcommand, arg_required_else_help = true)]
-    Volume(volume::VolumeCommand),
+    Volume(volume::VolumeSubcommand),
     /// Snapshots of disks: take, list, roll back, clone.
     #[command(subcommand, arg_required_else_help = true)]
-    Snapshot(snapshot::SnapshotCommand),
+    Snapshot(snapshot::SnapshotSubcommand),
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
-    User(user::UserCommand),
+    User(user::UserSubcommand),
     /// Operations: long-running tasks such as migrations.
     #[command(subcommand, arg_required_else_help = true)]
-    Op(op::OpCommand),
+    Op(op::OperationSubcommand),
     /// Show the cluster's events, and follow new ones.
     #[command(after_help = events::EXAMPLES)]
     Events(events::EventsArgs),
@@ -153,13 +153,13 @@ enum CliCommand {
     Top(top::TopArgs),
     /// Collect data for a support request.
     #[command(subcommand, arg_required_else_help = true)]
-    Debug(support_bundle::DebugCommand),
+    Debug(support_bundle::DebugSubcommand),
     /// Inject faults to test whether VMs survive them.
     #[command(subcommand, arg_required_else_help = true)]
-    Chaos(chaos::ChaosCommand),
+    Chaos(chaos::ChaosSubcommand),
     /// A test cluster on this machine, with failures on demand.
     #[command(subcommand, arg_required_else_help = true, after_help = lab::EXAMPLES)]
-    Lab(lab::LabCommand),
+    Lab(lab::LabSubcommand),
     /// Print this node's metrics in the Prometheus text format.
     #[command(after_help = metrics::EXAMPLES)]
     Metrics,
@@ -177,14 +177,17 @@ enum CliCommand {
 impl CliCommand {
     /// True if the command calls a daemon. Rejects local-only commands, which make no sense with `--cluster`.
     fn needs_remote_client(&self) -> Result<bool, CliError> {
-        use {chaos::ChaosCommand, cluster::ClusterCommand, node::NodeCommand};
+        use {chaos::ChaosSubcommand, cluster::ClusterSubcommand, node::NodeSubcommand};
         let is_local = matches!(
             self,
-            Self::Cluster(ClusterCommand::Init(_) | ClusterCommand::Recover(_))
+            Self::Cluster(ClusterSubcommand::Init(_) | ClusterSubcommand::Recover(_))
                 | Self::Node(
-                    NodeCommand::Check(_) | NodeCommand::Join(_) | NodeCommand::Run(_) | NodeCommand::Readdress(_)
+                    NodeSubcommand::Check(_)
+                        | NodeSubcommand::Join(_)
+                        | NodeSubcommand::Run(_)
+                        | NodeSubcommand::Readdress(_)
                 )
-                | Self::Chaos(ChaosCommand::Run(_))
+                | Self::Chaos(ChaosSubcommand::Run(_))
                 | Self::Debug(_)
                 | Self::Lab(_)
         );
@@ -199,7 +202,7 @@ impl CliCommand {
 
 /// The API client and the output format, which every command gets.
 struct CliContext {
-    client: Client,
+    client: ApiClient,
     format: OutputFormat,
     daemon: &'static dyn InProcessDaemonCommands,
 }
@@ -222,9 +225,9 @@ impl CliContext {
 #[must_use]
 pub fn main(daemon: &'static dyn InProcessDaemonCommands) -> ExitCode {
     let words: Vec<_> = env::args_os().collect();
-    let cli = match parse::parse(&words) {
+    let cli = match parse_command_line::parse(&words) {
         Ok(cli) => cli,
-        Err(error) => return ExitCode::from(parse::report_error(&words, &error)),
+        Err(error) => return ExitCode::from(parse_command_line::report_error(&words, &error)),
     };
     let format = cli.output;
     match run(cli, daemon) {
@@ -249,7 +252,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
     if cli.stale {
         stale_reads::check(&cli.noun)?;
     }
-    let mut client = Client::new(&cli.socket).with_advice(no_daemon_hint::hint);
+    let mut client = ApiClient::new(&cli.socket).with_advice(no_daemon_hint::hint);
     if cli.remote.is_enabled() && cli.noun.needs_remote_client()? {
         client = client.with_remote(Box::pin(cli.remote.connect()).await?);
     }

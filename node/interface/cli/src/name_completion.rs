@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory};
 use pollux_api::ApiError;
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
-use super::{Cli, follow::short};
+use super::{Cli, operation_progress::short};
 
 /// Timeout for the daemon's response.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ enum CompletableObjectKind {
 }
 
 /// Completions for the end of this command line, one per line; `None` if no object name belongs there.
-pub(super) async fn complete(line: &str, client: &Client) -> Option<String> {
+pub(super) async fn complete(line: &str, client: &ApiClient) -> Option<String> {
     let kind = {
         let mut root = Cli::command();
         root.build();
@@ -42,7 +42,7 @@ pub(super) async fn complete(line: &str, client: &Client) -> Option<String> {
     Some(names.iter().map(|name| format!("{name}\n")).collect())
 }
 
-async fn list_names(client: &Client, kind: CompletableObjectKind) -> Result<Vec<String>, ApiError> {
+async fn list_names(client: &ApiClient, kind: CompletableObjectKind) -> Result<Vec<String>, ApiError> {
     Ok(match kind {
         CompletableObjectKind::Node => client.nodes().await?.into_iter().map(|node| node.name).collect(),
         CompletableObjectKind::Vm => client.vms().await?.into_iter().map(|vm| vm.name).collect(),

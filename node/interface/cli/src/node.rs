@@ -17,7 +17,7 @@ use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, RejectionCount
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
-    bootstrap::{self, JoinReport, NodeJoinError},
+    bootstrap::{self, NodeJoinError, NodeJoinReport},
 };
 
 use super::{
@@ -35,13 +35,13 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// Node commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NodeCommand {
+pub(crate) enum NodeSubcommand {
     /// Check this host against the requirements for a node.
     #[command(after_help = check::AFTER_HELP)]
     Check(check::NodeCheckArgs),
     /// Join a cluster with a token from `pollux cluster token`. Then start the daemon with `pollux node run`.
     #[command(after_help = "Example:\n  pollux node join --token pollux1.eyJ... --listen 192.0.2.12:7700")]
-    Join(Join),
+    Join(NodeJoinArgs),
     /// Run the daemon in the foreground, until SIGTERM or Ctrl-C. By default its VMs stop with it.
     Run(Box<NodeRunArgs>),
     /// Change the address of this host's node. Its daemon must be stopped.
@@ -63,7 +63,7 @@ pub(crate) enum NodeCommand {
         name: String,
     },
     /// Set the labels of a node; `pollux vm place --label` selects nodes by them.
-    Set(Set),
+    Set(NodeSetArgs),
     /// Remove a node permanently; its identity cannot be used again. With --lost, release the VMs of a dead host.
     #[command(long_about = remove::LONG_HELP)]
     Remove(remove::NodeRemoveArgs),
@@ -71,7 +71,7 @@ pub(crate) enum NodeCommand {
 
 /// Arguments of `node set`.
 #[derive(Debug, Args)]
-pub(crate) struct Set {
+pub(crate) struct NodeSetArgs {
     /// Name of the node.
     name: String,
     /// A label such as `rack1`; repeatable. Replaces all labels that the node had.
@@ -84,7 +84,7 @@ pub(crate) struct Set {
 
 /// Arguments of `node join`.
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct NodeJoinArgs {
     /// Token printed by `pollux cluster token --node NAME`. `-` reads it from standard input, hidden from `ps`.
     #[arg(long)]
     pub(crate) token: String,
@@ -96,29 +96,29 @@ pub(crate) struct Join {
     pub(crate) dir: PathBuf,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: NodeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: NodeSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        NodeCommand::Check(verb) => check::run(context, verb).await,
-        NodeCommand::Join(verb) => join(context.format, verb).await,
-        NodeCommand::Run(verb) => Ok(context.daemon.run(client.socket(), *verb).await?),
-        NodeCommand::Readdress(verb) => readdress::run(context.format, verb),
-        NodeCommand::List => context.show_read(&client.nodes().await?, |nodes| node_table(nodes)),
-        NodeCommand::Show { name } => {
+        NodeSubcommand::Check(verb) => check::run(context, verb).await,
+        NodeSubcommand::Join(verb) => join(context.format, verb).await,
+        NodeSubcommand::Run(verb) => Ok(context.daemon.run(client.socket(), *verb).await?),
+        NodeSubcommand::Readdress(verb) => readdress::run(context.format, verb),
+        NodeSubcommand::List => context.show_read(&client.nodes().await?, |nodes| node_table(nodes)),
+        NodeSubcommand::Show { name } => {
             context.show_read(&suggest::or_similar_node(client, &name, client.node(&name).await).await?, node_details)
         }
-        NodeCommand::Drain(verb) => drain::run(context, verb).await,
-        NodeCommand::Undrain { name } => {
+        NodeSubcommand::Drain(verb) => drain::run(context, verb).await,
+        NodeSubcommand::Undrain { name } => {
             let node = suggest::or_similar_node(client, &name, client.undrain_node(&name).await).await?;
             show(context.format, &node, |node| format!("{} takes VMs again\n", node.name))
         }
-        NodeCommand::Set(verb) => set(context, verb).await,
-        NodeCommand::Remove(verb) => remove::run(context, verb).await,
+        NodeSubcommand::Set(verb) => set(context, verb).await,
+        NodeSubcommand::Remove(verb) => remove::run(context, verb).await,
     }
 }
 
 /// Joins a cluster, without a daemon.
-async fn join(format: OutputFormat, verb: Join) -> Result<(), CliError> {
+async fn join(format: OutputFormat, verb: NodeJoinArgs) -> Result<(), CliError> {
     let token = if verb.token == "-" { token_from_stdin()? } else { verb.token };
     let report = bootstrap::join(&verb.dir, &token, verb.listen).await.map_err(|error| {
         let exit = match error {
@@ -129,7 +129,7 @@ async fn join(format: OutputFormat, verb: Join) -> Result<(), CliError> {
         };
         CliError::from_error(exit, &error)
     })?;
-    show(format, &report, |report: &JoinReport| {
+    show(format, &report, |report: &NodeJoinReport| {
         let summary = list([
             ("cluster", report.cluster.clone()),
             ("node", format!("{} (number {})", report.node, report.id)),
@@ -168,7 +168,7 @@ fn token_from_stdin() -> Result<String, CliError> {
     Ok(token.trim().to_owned())
 }
 
-async fn set(context: &CliContext, verb: Set) -> Result<(), CliError> {
+async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
     crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
     let labelled = context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await;
     let node = suggest::or_similar_node(&context.client, &verb.name, labelled).await?;

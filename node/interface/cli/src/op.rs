@@ -8,13 +8,13 @@ use super::{
     CliContext,
     bandwidth_arg::rate_text,
     exit::CliError,
-    follow::{follow, pause_breakdown, report_result, short, summary},
+    operation_progress::{follow, pause_breakdown, report_result, short, summary},
     output::{OutputFormat, age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
 };
 
 /// Operation commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OpCommand {
+pub(crate) enum OperationSubcommand {
     /// List the running and recent operations, newest first.
     List,
     /// Show one operation: its progress, or its result and cost.
@@ -37,21 +37,25 @@ pub(crate) enum OpCommand {
     },
 }
 
-pub(crate) async fn run(context: &CliContext, verb: OpCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: OperationSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        OpCommand::List => context.show_read(&client.operations().await?, |all| operation_table(all, now_ms())),
-        OpCommand::Show { id } => {
+        OperationSubcommand::List => {
+            context.show_read(&client.operations().await?, |all| operation_table(all, now_ms()))
+        }
+        OperationSubcommand::Show { id } => {
             context.show_read(&client.operation(&id).await?, |one| operation_details(one, now_ms()))
         }
-        OpCommand::Watch { id } => {
+        OperationSubcommand::Watch { id } => {
             let end = follow(client, client.operation(&id).await?).await?;
             report_result(context.format, &end)
         }
-        OpCommand::Cancel { id, detach: true } => show(context.format, &client.cancel_operation(&id).await?, |one| {
-            format!("operation {} is being cancelled\n", short(&one.id))
-        }),
-        OpCommand::Cancel { id, detach: false } => {
+        OperationSubcommand::Cancel { id, detach: true } => {
+            show(context.format, &client.cancel_operation(&id).await?, |one| {
+                format!("operation {} is being cancelled\n", short(&one.id))
+            })
+        }
+        OperationSubcommand::Cancel { id, detach: false } => {
             let end = follow(client, client.cancel_operation(&id).await?).await?;
             let id = short(&end.id);
             // For this command, a cancelled operation is success.

@@ -27,10 +27,10 @@ device that was a pool before keeps its content.";
 
 /// Pool commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum PoolCommand {
+pub(crate) enum PoolSubcommand {
     /// Add a directory or a whole block device of a node as a pool.
     #[command(after_help = EXAMPLES)]
-    Add(Add),
+    Add(AddPoolArgs),
     /// List all pools with their size, free and used space, and faults.
     List,
     /// Remove a pool that has no replicas. Its directory stays; a device is unmounted.
@@ -43,7 +43,7 @@ pub(crate) enum PoolCommand {
 
 /// Arguments of `pool add`.
 #[derive(Debug, Args)]
-pub(crate) struct Add {
+pub(crate) struct AddPoolArgs {
     /// Name of the pool: 1 to 40 characters of `a-z 0-9 -`, starting with a letter. Put the node's name first unless it is this node.
     #[arg(value_name = "[NODE:]NAME")]
     name: String,
@@ -51,14 +51,14 @@ pub(crate) struct Add {
     path: PathBuf,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        PoolCommand::Add(verb) if client.is_remote() && !verb.name.contains(':') => {
+        PoolSubcommand::Add(verb) if client.is_remote() && !verb.name.contains(':') => {
             Err(CliError::usage("with --cluster any node may answer")
                 .todo(format!("name the node: NODE:{}", verb.name)))
         }
-        PoolCommand::Add(verb) => {
+        PoolSubcommand::Add(verb) => {
             let request = request(verb)?;
             let added = match (client.add_pool(&request).await, &request.node) {
                 (Err(error), Some(node)) => return Err(suggest::for_node(client, node, error).await),
@@ -70,8 +70,8 @@ pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), C
                 format!("{} on {} is pool {}{free}{why}\n", pool.path, pool.node, pool.place)
             })
         }
-        PoolCommand::List => context.show_read(&client.pools().await?, |pools| pool_table(pools)),
-        PoolCommand::Remove { place } => match client.remove_pool(&place).await {
+        PoolSubcommand::List => context.show_read(&client.pools().await?, |pools| pool_table(pools)),
+        PoolSubcommand::Remove { place } => match client.remove_pool(&place).await {
             Ok(pool) => show(context.format, &pool, |pool| {
                 format!("pool {} is removed; {} on {} still exists\n", pool.place, pool.path, pool.node)
             }),
@@ -80,7 +80,7 @@ pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), C
     }
 }
 
-fn request(verb: Add) -> Result<AddPool, CliError> {
+fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
     let (node, name) = match verb.name.split_once(':') {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn remote_pool_path_must_be_absolute() {
-        let add = |name: &str, path: &str| request(Add { name: name.into(), path: path.into() });
+        let add = |name: &str, path: &str| request(AddPoolArgs { name: name.into(), path: path.into() });
         let remote = add("n2:fast", "/srv/fast").unwrap();
         assert_eq!(remote, AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()) });
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);

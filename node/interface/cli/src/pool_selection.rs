@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use pollux_api::{ApiError, ErrorCode, PoolState, PoolView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use super::exit::{CliError, CliExit};
 
@@ -12,7 +12,7 @@ const DEFAULT_REPLICAS: usize = 2;
 
 /// Selects the pools (`NODE:POOL`) for a new volume from those `named` by the user. A bare name such as `fast` matches
 /// on any node; an empty list matches any pool.
-pub(crate) async fn select_pools(client: &Client, named: &[String]) -> Result<Vec<String>, CliError> {
+pub(crate) async fn select_pools(client: &ApiClient, named: &[String]) -> Result<Vec<String>, CliError> {
     if !named.is_empty() && named.iter().all(|name| name.contains(':')) {
         return Ok(named.to_vec());
     }

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use pollux_api::BeginUpload;
 use pollux_auth::{ApiKey, RevokedNodeCertificates};
 use pollux_http::{
-    client::{Client, update_revocations},
+    client::{ApiClient, update_revocations},
     remote_cluster::{NodeUrl, RemoteCluster},
 };
 
@@ -86,7 +86,7 @@ fn save(file: &Path, list: &RevokedNodeCertificates) -> std::io::Result<()> {
 }
 
 /// Returns the daemon's path for the local file at the absolute `path`. For a remote daemon, uploads the file first.
-pub(crate) async fn upload_if_remote(client: &Client, path: String) -> Result<String, CliError> {
+pub(crate) async fn upload_if_remote(client: &ApiClient, path: String) -> Result<String, CliError> {
     if !client.is_remote() {
         return Ok(path);
     }

@@ -33,7 +33,7 @@ data disks again. If the original was never started there is nothing to repeat, 
 /// Snapshot commands.
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum SnapshotCommand {
+pub(crate) enum SnapshotSubcommand {
     /// Take a snapshot of all disks of a VM, or of one volume.
     #[command(after_help = EXAMPLES)]
     Create {
@@ -105,15 +105,15 @@ impl SnapshotOwnerArgs {
     }
 }
 
-pub(crate) async fn run(context: &CliContext, verb: SnapshotCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: SnapshotSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        SnapshotCommand::Create { of, name } => {
+        SnapshotSubcommand::Create { of, name } => {
             let request = of.snapshot_ref(name.unwrap_or_else(|| default_snapshot_name(now_ms())));
             let taken = with_suggestion(context, &of, client.take_snapshot(&request).await).await?;
             show(context.format, &taken, |taken| created_text(&of, taken))
         }
-        SnapshotCommand::List { of } => {
+        SnapshotSubcommand::List { of } => {
             let mut all = client.snapshots().await?;
             if let Some(of) = &of {
                 all.retain(|it| it.vm.as_ref() == Some(of) || it.volumes.iter().any(|volume| volume.of == *of));
@@ -126,7 +126,7 @@ pub(crate) async fn run(context: &CliContext, verb: SnapshotCommand) -> Result<(
             }
             context.show_read(&all, |all| snapshot_table(all))
         }
-        SnapshotCommand::Rollback { of, name, yes } => {
+        SnapshotSubcommand::Rollback { of, name, yes } => {
             if !yes {
                 let what = format!(
                     "The disks of {} will be rolled back to snapshot {name}. Everything written since then is lost.",
@@ -141,12 +141,12 @@ pub(crate) async fn run(context: &CliContext, verb: SnapshotCommand) -> Result<(
                 format!("the disks of {} are as they were at {}{next}\n", of.describe(), format_time(back.taken))
             })
         }
-        SnapshotCommand::Clone { of, name, to, with_cloud_init } => {
+        SnapshotSubcommand::Clone { of, name, to, with_cloud_init } => {
             let request = CloneSnapshot { of: of.snapshot_ref(name), to, with_cloud_init };
             let cloned = with_suggestion(context, &of, client.clone_snapshot(&request).await).await?;
             show(context.format, &cloned, |cloned| cloned_text(&of.of, cloned))
         }
-        SnapshotCommand::Delete { of, name, yes } => {
+        SnapshotSubcommand::Delete { of, name, yes } => {
             if !yes {
                 let what = format!("Snapshot {name} of {} will be deleted permanently.", of.describe());
                 confirm(&what, "snapshot", &name, "if you are sure")?;

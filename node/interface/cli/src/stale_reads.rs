@@ -10,13 +10,13 @@ use super::{CliCommand, cluster, exit::CliError, node, op, output::format_ms, po
 pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
     let reads = matches!(
         noun,
-        CliCommand::Cluster(cluster::ClusterCommand::Status)
-            | CliCommand::Node(node::NodeCommand::List | node::NodeCommand::Show { .. })
-            | CliCommand::Vm(vm::VmCommand::List | vm::VmCommand::Show { .. } | vm::VmCommand::Why { .. })
-            | CliCommand::Pool(pool::PoolCommand::List)
-            | CliCommand::Volume(volume::VolumeCommand::List | volume::VolumeCommand::Show { .. })
-            | CliCommand::Snapshot(snapshot::SnapshotCommand::List { .. })
-            | CliCommand::Op(op::OpCommand::List | op::OpCommand::Show { .. })
+        CliCommand::Cluster(cluster::ClusterSubcommand::Status)
+            | CliCommand::Node(node::NodeSubcommand::List | node::NodeSubcommand::Show { .. })
+            | CliCommand::Vm(vm::VmSubcommand::List | vm::VmSubcommand::Show { .. } | vm::VmSubcommand::Why { .. })
+            | CliCommand::Pool(pool::PoolSubcommand::List)
+            | CliCommand::Volume(volume::VolumeSubcommand::List | volume::VolumeSubcommand::Show { .. })
+            | CliCommand::Snapshot(snapshot::SnapshotSubcommand::List { .. })
+            | CliCommand::Op(op::OperationSubcommand::List | op::OperationSubcommand::Show { .. })
     );
     if reads {
         return Ok(());

@@ -1,7 +1,7 @@
 //! "Did you mean": the name nearest to one that does not exist.
 
 use pollux_api::{ApiError, ErrorKind, VmView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use super::exit::CliError;
 
@@ -11,7 +11,7 @@ const TYPOS_MAX: usize = 2;
 type Response<T> = Result<T, ApiError>;
 
 /// A VM by its name; the failure suggests a similar one.
-pub(crate) async fn find_vm(client: &Client, name: &str) -> Result<VmView, CliError> {
+pub(crate) async fn find_vm(client: &ApiClient, name: &str) -> Result<VmView, CliError> {
     match client.vm(name).await {
         Ok(vm) => Ok(vm),
         Err(error) => Err(for_vm(client, name, error).await),
@@ -19,7 +19,7 @@ pub(crate) async fn find_vm(client: &Client, name: &str) -> Result<VmView, CliEr
 }
 
 /// Passes on a response about node `name`; a failure suggests a similar name.
-pub(crate) async fn or_similar_node<T>(client: &Client, name: &str, response: Response<T>) -> Result<T, CliError> {
+pub(crate) async fn or_similar_node<T>(client: &ApiClient, name: &str, response: Response<T>) -> Result<T, CliError> {
     match response {
         Ok(value) => Ok(value),
         Err(error) => Err(for_node(client, name, error).await),
@@ -27,7 +27,7 @@ pub(crate) async fn or_similar_node<T>(client: &Client, name: &str, response: Re
 }
 
 /// Passes on a response about volume `name`; a failure suggests a similar name.
-pub(crate) async fn or_similar_volume<T>(client: &Client, name: &str, response: Response<T>) -> Result<T, CliError> {
+pub(crate) async fn or_similar_volume<T>(client: &ApiClient, name: &str, response: Response<T>) -> Result<T, CliError> {
     match response {
         Ok(value) => Ok(value),
         Err(error) => Err(for_volume(client, name, error).await),
@@ -35,7 +35,7 @@ pub(crate) async fn or_similar_volume<T>(client: &Client, name: &str, response: 
 }
 
 /// Converts an error about VM `name`, suggesting the closest name if it does not exist.
-pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> CliError {
+pub(crate) async fn for_vm(client: &ApiClient, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -44,7 +44,7 @@ pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> CliE
 }
 
 /// Converts an error about node `name`, suggesting the closest name if it does not exist.
-pub(crate) async fn for_node(client: &Client, name: &str, error: ApiError) -> CliError {
+pub(crate) async fn for_node(client: &ApiClient, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -53,7 +53,7 @@ pub(crate) async fn for_node(client: &Client, name: &str, error: ApiError) -> Cl
 }
 
 /// Converts an error about volume `name`, suggesting the closest name if it does not exist.
-pub(crate) async fn for_volume(client: &Client, name: &str, error: ApiError) -> CliError {
+pub(crate) async fn for_volume(client: &ApiClient, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -62,12 +62,12 @@ pub(crate) async fn for_volume(client: &Client, name: &str, error: ApiError) -> 
 }
 
 /// Converts an error about pool `place`, suggesting the closest name if it does not exist.
-pub(crate) async fn for_pool(client: &Client, place: &str, error: ApiError) -> CliError {
+pub(crate) async fn for_pool(client: &ApiClient, place: &str, error: ApiError) -> CliError {
     for_pools(client, &[place.to_owned()], error).await
 }
 
 /// A failure about one of these pools: the first that does not exist.
-pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiError) -> CliError {
+pub(crate) async fn for_pools(client: &ApiClient, places: &[String], error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }

@@ -41,7 +41,7 @@ const HOST_COMMANDS: [(&str, &[&str]); 7] = [
 
 /// Support commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum DebugCommand {
+pub(crate) enum DebugSubcommand {
     /// Write state, logs and metrics to one file for a support request, without secrets.
     #[command(after_help = BUNDLE_HELP)]
     Bundle(SupportBundleArgs),
@@ -95,8 +95,8 @@ impl SupportBundleArchive {
     }
 }
 
-pub(crate) async fn run(context: &CliContext, verb: DebugCommand) -> Result<(), CliError> {
-    let DebugCommand::Bundle(SupportBundleArgs { out }) = verb;
+pub(crate) async fn run(context: &CliContext, verb: DebugSubcommand) -> Result<(), CliError> {
+    let DebugSubcommand::Bundle(SupportBundleArgs { out }) = verb;
     let now = now_ms();
     let path = out.unwrap_or_else(|| {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();

@@ -47,7 +47,7 @@ impl From<UserRoleArg> for UserRole {
 
 /// User commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum UserCommand {
+pub(crate) enum UserSubcommand {
     /// Add a user, and print their key.
     #[command(after_help = EXAMPLES)]
     Add {
@@ -87,23 +87,23 @@ pub(crate) enum UserCommand {
     Certificate,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: UserCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<(), CliError> {
     let (client, format) = (&context.client, context.format);
     match verb {
-        UserCommand::Add { name, role } => {
+        UserSubcommand::Add { name, role } => {
             show_key(context, &client.add_user(&AddUser { name, role: role.into() }).await?).await
         }
-        UserCommand::Key { name } => show_key(context, &client.replace_key(&name).await?).await,
-        UserCommand::List => show(format, &client.users().await?, |users| user_table(users)),
-        UserCommand::Set { name, role } => {
+        UserSubcommand::Key { name } => show_key(context, &client.replace_key(&name).await?).await,
+        UserSubcommand::List => show(format, &client.users().await?, |users| user_table(users)),
+        UserSubcommand::Set { name, role } => {
             let user = client.set_user(&name, &SetUser { role: role.into() }).await?;
             show(format, &user, |user| format!("user {name} is {} now\n", user.role))
         }
-        UserCommand::Remove { name } => {
+        UserSubcommand::Remove { name } => {
             show(format, &client.remove_user(&name).await?, |_| format!("user {name} is removed\n"))
         }
-        UserCommand::Ports => show(format, &client.access().await?, ports),
-        UserCommand::Certificate => {
+        UserSubcommand::Ports => show(format, &client.access().await?, ports),
+        UserSubcommand::Certificate => {
             let access = client.access().await?;
             let none = || {
                 CliError::new(CliExit::NotFound, "the cluster has no such certificate yet")

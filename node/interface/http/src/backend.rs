@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::{
     console::Duplex,
-    verbs::{types::*, verbs},
+    endpoint_table::{types::*, verbs},
 };
 
 /// Generates a trait for each section of the verb table, with a method per verb.
@@ -44,8 +44,8 @@ verbs!(parts);
 
 /// The daemon's interface to the API server: the table's verbs and the special cases. Each returns within
 /// [`pollux_api::REQUEST_MS_MAX`]; a write returns once committed, not once it takes effect. The server implements long
-/// polls by repeating a read whenever [`Backend::changes`] fires.
-pub trait Backend: Verbs {
+/// polls by repeating a read whenever [`ApiBackend::changes`] fires.
+pub trait ApiBackend: Verbs {
     /// Fires whenever a view may have changed on this node: the applied state, a VM's runtime, progress. Changes on
     /// other nodes are polled every [`super::REREAD_MS`] milliseconds.
     fn changes(&self) -> watch::Receiver<u64>;

@@ -38,8 +38,8 @@ use tokio_util::{
 
 use super::{
     console::{self, Duplex},
+    endpoint_table::{types::*, verbs},
     remote_cluster::RemoteCluster,
-    verbs::{types::*, verbs},
 };
 
 /// Time beyond the server's own limit after which the client gives up on a request, in milliseconds.
@@ -51,7 +51,7 @@ const HOST: &str = "pollux";
 
 /// A client of a local daemon's socket, or of a remote cluster.
 #[derive(Debug, Clone)]
-pub struct Client {
+pub struct ApiClient {
     socket: PathBuf,
     /// If set, the socket is not used.
     remote: Option<Arc<RemoteCluster>>,
@@ -132,11 +132,11 @@ macro_rules! calls {
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {
         /// The verbs of the table. A call fails with the daemon's error, or with one that says what became of the request.
-        impl Client { $($(
+        impl ApiClient { $($(
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
                 let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
-                let call = ApiRequest { wait: crate::dispatch::ApiVerbKind::$role.extra_time(), ..call };
+                let call = ApiRequest { wait: crate::dispatch::ApiCallSemantics::$role.extra_time(), ..call };
                 parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
@@ -146,7 +146,7 @@ macro_rules! calls {
 
 verbs!(calls);
 
-impl Client {
+impl ApiClient {
     /// A client of the daemon that serves `socket`. Connects with each call, not now.
     #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {

@@ -25,11 +25,11 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{Backend, REREAD_MS};
+use super::{ApiBackend, REREAD_MS};
 
 /// The semantics of a verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApiVerbKind {
+pub(crate) enum ApiCallSemantics {
     /// Reads the current state, which needs a quorum; or the node's last known state if the client allows stale reads.
     Read,
     /// The same, with long polling.
@@ -52,7 +52,7 @@ pub(crate) enum ApiVerbKind {
     Restore,
 }
 
-impl ApiVerbKind {
+impl ApiCallSemantics {
     /// The time that it may take beyond [`REQUEST_MS_MAX`].
     pub(crate) const fn extra_time(self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Clone | Self::Restore) { CLONE_MS_MAX } else { 0 })
@@ -67,7 +67,7 @@ impl ApiVerbKind {
 /// The common context of all requests.
 #[derive(Clone)]
 pub(crate) struct ApiServerContext {
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn ApiBackend>,
     pub(crate) stop: CancellationToken,
     /// Consoles outlive the request that asked for them.
     pub(crate) tasks: TaskTracker,
@@ -84,13 +84,13 @@ pub type HandlerResult = Result<Response, ErrorResponse>;
 pub(crate) type BackendCall<'a> = dyn Fn() -> BoxFuture<'a, Result<Vec<u8>, ApiError>> + Sync + 'a;
 
 /// A request, without its path and its body.
-pub(crate) struct RequestContext {
+pub(crate) struct ApiRequestContext {
     pub(crate) context: ApiServerContext,
     headers: HeaderMap,
     query: Result<ReadQuery, ApiError>,
 }
 
-impl FromRequestParts<ApiServerContext> for RequestContext {
+impl FromRequestParts<ApiServerContext> for ApiRequestContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, context: &ApiServerContext) -> Result<Self, Infallible> {
@@ -100,23 +100,23 @@ impl FromRequestParts<ApiServerContext> for RequestContext {
     }
 }
 
-impl RequestContext {
+impl ApiRequestContext {
     /// The query of a read.
     pub(crate) fn query(&self) -> Result<&ReadQuery, ApiError> {
         self.query.as_ref().map_err(Clone::clone)
     }
 
     /// Responds with the result of `call`, according to the verb's kind.
-    pub(crate) async fn respond(&self, kind: ApiVerbKind, call: &BackendCall<'_>) -> HandlerResult {
+    pub(crate) async fn respond(&self, kind: ApiCallSemantics, call: &BackendCall<'_>) -> HandlerResult {
         match kind {
-            ApiVerbKind::LocalRead | ApiVerbKind::Read => {
+            ApiCallSemantics::LocalRead | ApiCallSemantics::Read => {
                 let query = self.query()?;
-                if kind == ApiVerbKind::Read {
+                if kind == ApiCallSemantics::Read {
                     self.ensure_current(query).await?;
                 }
                 self.with_age(query, json_response(StatusCode::OK, read(call()).await?))
             }
-            ApiVerbKind::Watch => {
+            ApiCallSemantics::Watch => {
                 let query = self.query()?;
                 let fetch = || async {
                     self.ensure_current(query).await?;
@@ -124,11 +124,15 @@ impl RequestContext {
                 };
                 self.with_age(query, self.respond_if_changed(query, fetch).await)
             }
-            ApiVerbKind::LocalWatch => self.respond_if_changed(self.query()?, call).await,
-            ApiVerbKind::Query => json_response(StatusCode::OK, read(call()).await?),
-            ApiVerbKind::Write | ApiVerbKind::Restore => json_response(StatusCode::OK, write(kind, call()).await?),
-            ApiVerbKind::Create | ApiVerbKind::Clone => json_response(StatusCode::CREATED, write(kind, call()).await?),
-            ApiVerbKind::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
+            ApiCallSemantics::LocalWatch => self.respond_if_changed(self.query()?, call).await,
+            ApiCallSemantics::Query => json_response(StatusCode::OK, read(call()).await?),
+            ApiCallSemantics::Write | ApiCallSemantics::Restore => {
+                json_response(StatusCode::OK, write(kind, call()).await?)
+            }
+            ApiCallSemantics::Create | ApiCallSemantics::Clone => {
+                json_response(StatusCode::CREATED, write(kind, call()).await?)
+            }
+            ApiCallSemantics::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
         }
     }
 
@@ -202,7 +206,7 @@ pub async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<
 
 /// Runs a write with a timeout, after which its outcome is unknown: it may still commit.
 pub(crate) async fn write<T>(
-    kind: ApiVerbKind,
+    kind: ApiCallSemantics,
     work: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
     let limit = Duration::from_millis(REQUEST_MS_MAX) + kind.extra_time();
@@ -248,9 +252,9 @@ impl IntoResponse for ErrorResponse {
 }
 
 /// A JSON body, as [`request::body`] reads it.
-pub(crate) struct Body<T>(pub(crate) T);
+pub(crate) struct JsonRequestBody<T>(pub(crate) T);
 
-impl<T: DeserializeOwned> FromRequest<ApiServerContext> for Body<T> {
+impl<T: DeserializeOwned> FromRequest<ApiServerContext> for JsonRequestBody<T> {
     type Rejection = ErrorResponse;
 
     async fn from_request(request: Request, context: &ApiServerContext) -> Result<Self, ErrorResponse> {
@@ -272,7 +276,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_timed_out_write_has_an_unknown_outcome() {
         let hanging = std::future::pending::<Result<(), ApiError>>;
-        let change = write(ApiVerbKind::Write, hanging()).await.unwrap_err();
+        let change = write(ApiCallSemantics::Write, hanging()).await.unwrap_err();
         assert_eq!(change.kind, ErrorKind::Unknown);
         assert!(change.todo.contains("before you try again"), "{change:?}");
         assert_eq!(read(hanging()).await.unwrap_err().kind, ErrorKind::Unavailable);

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub use self::auth::WebUi;
 use super::{
-    Backend, routes,
+    ApiBackend, routes,
     server::{ACCEPT_PAUSE_MS, finish_requests, serve_connection},
 };
 use auth::ClientAddress;
@@ -43,7 +43,7 @@ const NO_TLS: &[u8] =
 
 /// Serves `backend` to the users that it knows, until `stop` is cancelled. Each connection gets the newest settings for TLS.
 pub async fn serve(
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ApiBackend>,
     web_ui: WebUi,
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,

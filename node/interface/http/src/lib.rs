@@ -1,7 +1,7 @@
 //! The API's transport: HTTP/JSON server and client for the daemon's Unix socket.
 //!
-//! Any node serves requests. The daemon implements [`Backend`] with the types of [`pollux_api`], so that the cluster
-//! state can change shape without breaking scripts. `verbs.rs` lists the endpoints.
+//! Any node serves requests. The daemon implements [`ApiBackend`] with the types of [`pollux_api`], so that the cluster
+//! state can change shape without breaking scripts. `endpoint_table.rs` lists the endpoints.
 //!
 //! ```text
 //!   pollux vm list                                                            the daemon
@@ -11,7 +11,7 @@
 //!
 //! The socket's mode and group control access. Remote users get the same routes, and the web UI, over HTTPS.
 //!
-//! **In:** requests. **Out:** calls of a [`Backend`], its responses as JSON, and the OpenAPI document.
+//! **In:** requests. **Out:** calls of a [`ApiBackend`], its responses as JSON, and the OpenAPI document.
 //!
 //! It must never depend on the daemon, the Raft log or the cluster state: linking the client pulls in only HTTP.
 
@@ -21,6 +21,7 @@ pub mod client;
 mod connection_upgrade;
 pub mod console;
 mod dispatch;
+mod endpoint_table;
 pub mod https;
 mod openapi;
 pub mod remote_cluster;
@@ -29,9 +30,8 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 mod unix_socket_listener;
-mod verbs;
 
-pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};
+pub use backend::{ApiBackend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};
 pub use dispatch::{ErrorResponse, HandlerResult, read};
 pub use routes::{documented_routes, openapi_document, required_roles, table};
 

@@ -5,14 +5,14 @@ use pollux_api::{ApiError, UserRole, request_codec::ReadQuery};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::dispatch::{ApiServerContext, ApiVerbKind};
+use super::dispatch::{ApiCallSemantics, ApiServerContext};
 
 /// Generates and registers a type's schema.
 type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 type HandlerFn = fn() -> MethodRouter<ApiServerContext>;
 
 /// A verb as it is served and described.
-pub(crate) struct Route {
+pub(crate) struct ApiRoute {
     pub(crate) method: &'static str,
     pub(crate) path: &'static str,
     /// The minimum role of a remote caller.
@@ -21,18 +21,18 @@ pub(crate) struct Route {
     pub(crate) query: Option<SchemaFn>,
     /// The type of its body, if it has one.
     pub(crate) body: &'static [SchemaFn],
-    pub(crate) response: ResponseKind,
+    pub(crate) response: ApiResponseFormat,
     pub(crate) serve: HandlerFn,
 }
 
-impl Route {
+impl ApiRoute {
     /// The base for a route without a query or body, which responds with text.
     pub(crate) const fn new(method: &'static str, path: &'static str, min_role: UserRole, serve: HandlerFn) -> Self {
-        Self { method, path, min_role, summary: "", query: None, body: &[], response: ResponseKind::Text, serve }
+        Self { method, path, min_role, summary: "", query: None, body: &[], response: ApiResponseFormat::Text, serve }
     }
 }
 
-pub(crate) enum ResponseKind {
+pub(crate) enum ApiResponseFormat {
     Json(SchemaFn),
     Text,
     /// A bidirectional stream: a screen, or a [`pollux_api::console`].
@@ -44,12 +44,12 @@ pub(crate) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schem
 }
 
 /// The query type for this kind of verb.
-pub(crate) const fn query(kind: ApiVerbKind) -> Option<SchemaFn> {
+pub(crate) const fn query(kind: ApiCallSemantics) -> Option<SchemaFn> {
     if kind.reads() { Some(schema_of::<ReadQuery>) } else { None }
 }
 
 /// The whole document.
-pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
+pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a ApiRoute>) -> Value {
     let mut generator = SchemaSettings::openapi3().into_generator();
     let mut paths = Map::new();
     for route in routes {
@@ -73,7 +73,7 @@ pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
     })
 }
 
-fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
+fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     let in_path = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let parameter = |name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } });
     let mut parameters: Vec<Value> = in_path.map(parameter).collect();
@@ -83,9 +83,9 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         "content": { "application/json": { "schema": schema_of::<ApiError>(generator) } },
     });
     let (status, good) = match route.response {
-        ResponseKind::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
-        ResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
-        ResponseKind::Console => ("101", json!({})),
+        ApiResponseFormat::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
+        ApiResponseFormat::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
+        ApiResponseFormat::Console => ("101", json!({})),
     };
     let mut operation = json!({
         "operationId": operation_id(route.method, route.path),

@@ -21,13 +21,14 @@ use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Backend, METRICS_CONTENT_TYPE,
+    ApiBackend, METRICS_CONTENT_TYPE,
     connection_upgrade::attach,
     dispatch::{
-        ApiServerContext, ApiVerbKind, Body, ErrorResponse, HandlerResult, RequestContext, encode, json, read, write,
+        ApiCallSemantics, ApiRequestContext, ApiServerContext, ErrorResponse, HandlerResult, JsonRequestBody, encode,
+        json, read, write,
     },
-    openapi::{self, ResponseKind, Route, schema_of},
-    verbs::{types::*, verbs},
+    endpoint_table::{types::*, verbs},
+    openapi::{self, ApiResponseFormat, ApiRoute, schema_of},
 };
 
 type ServerState = State<ApiServerContext>;
@@ -41,27 +42,27 @@ macro_rules! text {
     };
 }
 
-/// Generates a [`Route`] for each row of the table.
+/// Generates a [`ApiRoute`] for each row of the table.
 macro_rules! routes {
     ($($about:literal $part:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {
-        &[$($(Route {
+        &[$($(ApiRoute {
             method: stringify!($method),
             path: $path,
             min_role: UserRole::$least,
             summary: $what,
-            query: openapi::query(ApiVerbKind::$role),
+            query: openapi::query(ApiCallSemantics::$role),
             body: &[$(schema_of::<$takes>)?],
-            response: ResponseKind::Json(schema_of::<$answer>),
+            response: ApiResponseFormat::Json(schema_of::<$answer>),
             serve: || {
                 async fn handler(
-                    call: RequestContext,
+                    call: ApiRequestContext,
                     Path(($($name,)*)): Path<($(text!($name),)*)>,
-                    $(Body(request): Body<$takes>,)?
+                    $(JsonRequestBody(request): JsonRequestBody<$takes>,)?
                 ) -> HandlerResult {
                     let backend = &call.context.backend;
-                    call.respond(ApiVerbKind::$role, &|| Box::pin(async {
+                    call.respond(ApiCallSemantics::$role, &|| Box::pin(async {
                         encode(&backend.$verb($(&$name,)* $($takes::clone(&request))?).await?)
                     })).await
                 }
@@ -71,67 +72,67 @@ macro_rules! routes {
     };
 }
 
-const VERBS: &[Route] = verbs!(routes);
+const VERBS: &[ApiRoute] = verbs!(routes);
 
 /// Routes that do not return JSON, or take their input differently.
-const SPECIAL_ROUTES: &[Route] = &[
-    Route {
+const SPECIAL_ROUTES: &[ApiRoute] = &[
+    ApiRoute {
         summary: "Events",
         query: Some(schema_of::<ReadQuery>),
-        response: ResponseKind::Json(schema_of::<EventsView>),
-        ..Route::new("GET", "/v1/events", UserRole::Viewer, || get(events))
+        response: ApiResponseFormat::Json(schema_of::<EventsView>),
+        ..ApiRoute::new("GET", "/v1/events", UserRole::Viewer, || get(events))
     },
-    Route {
+    ApiRoute {
         summary: "Delete a stopped VM, and its volumes if they are named",
         query: Some(schema_of::<DeleteVm>),
-        response: ResponseKind::Json(schema_of::<VmView>),
-        ..Route::new("DELETE", "/v1/vms/{name}", UserRole::Admin, || delete(delete_vm))
+        response: ApiResponseFormat::Json(schema_of::<VmView>),
+        ..ApiRoute::new("DELETE", "/v1/vms/{name}", UserRole::Admin, || delete(delete_vm))
     },
     // It takes the same as a body, too, which strict clients do not send.
-    Route {
+    ApiRoute {
         summary: "Delete a volume and its data",
         query: Some(schema_of::<DeleteVolume>),
-        response: ResponseKind::Json(schema_of::<VolumeView>),
-        ..Route::new("DELETE", "/v1/volumes/{name}", UserRole::Admin, || delete(delete_volume))
+        response: ApiResponseFormat::Json(schema_of::<VolumeView>),
+        ..ApiRoute::new("DELETE", "/v1/volumes/{name}", UserRole::Admin, || delete(delete_volume))
     },
-    Route {
+    ApiRoute {
         summary: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
         query: Some(schema_of::<ReadQuery>),
-        ..Route::new("GET", "/v1/vms/{name}/log", UserRole::Operator, || get(vm_log))
+        ..ApiRoute::new("GET", "/v1/vms/{name}/log", UserRole::Operator, || get(vm_log))
     },
-    Route {
+    ApiRoute {
         summary: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
         query: Some(schema_of::<ConsoleQuery>),
-        response: ResponseKind::Console,
-        ..Route::new("GET", "/v1/vms/{name}/console", UserRole::Operator, || get(console))
+        response: ApiResponseFormat::Console,
+        ..ApiRoute::new("GET", "/v1/vms/{name}/console", UserRole::Operator, || get(console))
     },
-    Route {
+    ApiRoute {
         summary: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
-        response: ResponseKind::Console,
-        ..Route::new("GET", "/v1/vms/{name}/screen", UserRole::Operator, || get(screen))
+        response: ApiResponseFormat::Console,
+        ..ApiRoute::new("GET", "/v1/vms/{name}/screen", UserRole::Operator, || get(screen))
     },
-    Route {
+    ApiRoute {
         summary: "Send the content of an upload",
-        response: ResponseKind::Json(schema_of::<UploadView>),
-        ..Route::new("PUT", "/v1/uploads/{id}", UserRole::Operator, || put(fill_upload))
+        response: ApiResponseFormat::Json(schema_of::<UploadView>),
+        ..ApiRoute::new("PUT", "/v1/uploads/{id}", UserRole::Operator, || put(fill_upload))
     },
-    Route {
+    ApiRoute {
         summary: "The node's metrics in the Prometheus text format",
-        ..Route::new("GET", "/metrics", UserRole::Viewer, || get(metrics))
+        ..ApiRoute::new("GET", "/metrics", UserRole::Viewer, || get(metrics))
     },
-    Route {
+    ApiRoute {
         summary: "This description",
-        response: ResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
-        ..Route::new("GET", "/v1/openapi.json", UserRole::Viewer, || get(description))
+        response: ApiResponseFormat::Json(|_| schemars::json_schema!({ "type": "object" })),
+        ..ApiRoute::new("GET", "/v1/openapi.json", UserRole::Viewer, || get(description))
     },
 ];
 
-fn all() -> impl Iterator<Item = &'static Route> {
+fn all() -> impl Iterator<Item = &'static ApiRoute> {
     VERBS.iter().chain(SPECIAL_ROUTES)
 }
 
 /// All of the API.
-pub(crate) fn router(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
+pub(crate) fn router(backend: Arc<dyn ApiBackend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
     api_router().with_state(ApiServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
 }
 
@@ -168,7 +169,7 @@ fn api_router() -> Router<ApiServerContext> {
 }
 
 /// The only part of the API that may be served without authentication.
-pub(crate) fn metrics_only(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
+pub(crate) fn metrics_only(backend: Arc<dyn ApiBackend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
         .fallback(async || ErrorResponse(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
@@ -196,7 +197,7 @@ async fn metrics(State(context): ServerState) -> HandlerResult {
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_CONTENT_TYPE))], text).into_response())
 }
 
-async fn events(ctx: RequestContext) -> HandlerResult {
+async fn events(ctx: ApiRequestContext) -> HandlerResult {
     let query = ctx.query()?;
     let nothing_new = |found: &EventsView| found.events.is_empty();
     let found = ctx.long_poll(query, nothing_new, || ctx.context.backend.events(query.after)).await?;
@@ -205,18 +206,18 @@ async fn events(ctx: RequestContext) -> HandlerResult {
 
 async fn delete_vm(State(context): ServerState, Path(name): Path<String>, query: TryQuery<DeleteVm>) -> HandlerResult {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_vm(&name, request)).await?)
+    json(StatusCode::OK, &write(ApiCallSemantics::Write, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
     State(context): ServerState,
     Path(name): Path<String>,
     query: TryQuery<DeleteVolumeQuery>,
-    Body(body): Body<Map<String, Value>>,
+    JsonRequestBody(body): JsonRequestBody<Map<String, Value>>,
 ) -> HandlerResult {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
     let request = DeleteVolumeQuery::request(query, body)?;
-    json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_volume(&name, request)).await?)
+    json(StatusCode::OK, &write(ApiCallSemantics::Write, context.backend.delete_volume(&name, request)).await?)
 }
 
 async fn fill_upload(State(context): ServerState, Path(id): Path<String>, request: Request) -> HandlerResult {
@@ -226,7 +227,7 @@ async fn fill_upload(State(context): ServerState, Path(id): Path<String>, reques
     json(StatusCode::OK, &upload)
 }
 
-async fn vm_log(ctx: RequestContext, Path(name): Path<String>) -> HandlerResult {
+async fn vm_log(ctx: ApiRequestContext, Path(name): Path<String>) -> HandlerResult {
     let query = ctx.query()?;
     let nothing_new = |log: &VmLog| log.bytes.is_empty();
     let log = ctx.long_poll(query, nothing_new, || ctx.context.backend.vm_log(&name, query.from)).await?;

@@ -17,7 +17,7 @@ use tokio::{net::TcpListener, sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use super::{Backend, console::Duplex, routes, unix_socket_listener::ApiSocket};
+use super::{ApiBackend, console::Duplex, routes, unix_socket_listener::ApiSocket};
 
 pub use super::unix_socket_listener::ApiServeError;
 
@@ -36,7 +36,7 @@ pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 ///
 /// # Errors
 /// The socket cannot be bound, usually because another daemon serves it. Once bound, this returns only after `stop`.
-pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
+pub async fn serve(backend: Arc<dyn ApiBackend>, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
     info!(socket = %socket.display(), "serving the API");
     let tasks = TaskTracker::new();
@@ -100,7 +100,7 @@ pub(crate) async fn finish_requests(tasks: &TaskTracker, what: &str) {
 }
 
 /// Serves `GET /metrics`, and nothing else, to whoever connects to `listener`, until `stop` is cancelled.
-pub async fn serve_metrics(backend: Arc<dyn Backend>, listener: TcpListener, stop: CancellationToken) {
+pub async fn serve_metrics(backend: Arc<dyn ApiBackend>, listener: TcpListener, stop: CancellationToken) {
     if let Ok(address) = listener.local_addr() {
         info!(%address, "serving metrics");
     }

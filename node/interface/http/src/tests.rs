@@ -3,14 +3,14 @@
 use pollux_api::{ErrorKind, Health, Runtime};
 use tokio::{io::AsyncReadExt, net::UnixListener};
 
-use super::client::Client;
+use super::client::ApiClient;
 
 #[tokio::test]
 async fn dropped_write_is_unknown_and_read_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("api.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    let client = Client::new(&path);
+    let client = ApiClient::new(&path);
     let dies = async {
         for _ in 0..2 {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -29,7 +29,7 @@ async fn dropped_write_is_unknown_and_read_unavailable() {
 
 #[tokio::test]
 async fn without_a_daemon_the_error_names_the_socket_and_what_to_do() {
-    let error = Client::new("/nonexistent/api.sock").cluster().await.unwrap_err();
+    let error = ApiClient::new("/nonexistent/api.sock").cluster().await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable);
     assert!(error.message.contains("/nonexistent/api.sock"), "{error:?}");
     assert!(error.todo.contains("pollux node run"), "{error:?}");

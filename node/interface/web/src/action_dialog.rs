@@ -39,12 +39,12 @@ pub(crate) struct FormField {
     /// The text before its value in the command.
     flag: &'static str,
     hint: &'static str,
-    input: FormInput,
+    input: FormInputKind,
 }
 
 /// The kinds of input. An empty one adds nothing to the command and to the request.
 #[derive(Debug, Clone)]
-pub(crate) enum FormInput {
+pub(crate) enum FormInputKind {
     /// The name of a new object, with a default.
     Name(String),
     Text {
@@ -61,7 +61,7 @@ pub(crate) enum FormInput {
     /// Values with their labels. The first is preselected.
     Choice(Vec<(String, String)>),
     /// The first is preselected.
-    Preset(Vec<Preset>),
+    Preset(Vec<FormPreset>),
     /// A local file, with its allowed extensions.
     File(&'static str),
     /// This name has to be typed.
@@ -70,7 +70,7 @@ pub(crate) enum FormInput {
 
 /// A choice that sets several values.
 #[derive(Debug, Clone)]
-pub(crate) struct Preset {
+pub(crate) struct FormPreset {
     label: &'static str,
     /// Its part of the command, and of the request.
     args: String,
@@ -79,7 +79,7 @@ pub(crate) struct Preset {
     defaults: Value,
 }
 
-impl Preset {
+impl FormPreset {
     pub(crate) fn new(label: &'static str, args: impl Into<String>, body: Value) -> Self {
         Self { label, args: args.into(), body, defaults: json!({}) }
     }
@@ -108,7 +108,7 @@ impl WebUiAction {
         Self { body, ..self }
     }
 
-    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: FormInput) -> Self {
+    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: FormInputKind) -> Self {
         self.field_with_hint(label, "", name, flag, input)
     }
 
@@ -118,7 +118,7 @@ impl WebUiAction {
         hint: &'static str,
         name: &'static str,
         flag: &'static str,
-        input: FormInput,
+        input: FormInputKind,
     ) -> Self {
         self.fields.push(FormField { label: label.to_owned(), name, flag, hint, input });
         self
@@ -138,8 +138,12 @@ impl WebUiAction {
 
     /// Marks an action that loses data: only admins may run it, after typing the object's name.
     pub(crate) fn destructive(self, name: &str) -> Self {
-        let typed =
-            self.for_admins().field(&format!("Type {name} to confirm"), "", "", FormInput::Confirm(name.to_owned()));
+        let typed = self.for_admins().field(
+            &format!("Type {name} to confirm"),
+            "",
+            "",
+            FormInputKind::Confirm(name.to_owned()),
+        );
         Self { style: "danger", ..typed }
     }
 
@@ -171,28 +175,28 @@ impl WebUiAction {
 impl FormField {
     fn html(&self) -> Markup {
         let (name, flag) = (Some(self.name).filter(|name| !name.is_empty()), self.flag);
-        let hint = if matches!(self.input, FormInput::Name(_)) { NAME_RULE } else { self.hint };
+        let hint = if matches!(self.input, FormInputKind::Name(_)) { NAME_RULE } else { self.hint };
         let input = html! { @match &self.input {
-            FormInput::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
-            FormInput::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
-            FormInput::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
-            FormInput::Size { unit, value } => {
+            FormInputKind::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
+            FormInputKind::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
+            FormInputKind::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
+            FormInputKind::Size { unit, value } => {
                 @let scale = (1_u64 << 30) / unit;
                 input type="number" name=[name] data-flag=(flag) data-scale=(scale) value=[value.map(|it| it as f64 / scale as f64)] min="0" step="any" required[value.is_some()];
             },
-            FormInput::Check => input type="checkbox" name=[name] data-flag=(flag);,
-            FormInput::Choice(all) => select name=[name] data-flag=(flag) { @for (value, label) in all { option value=(value) { (label) } } },
-            FormInput::Preset(all) => select data-preset { @for it in all { option data-flag=(it.args) data-body=(it.body) data-proposes=(it.defaults) { (it.label) } } },
-            FormInput::File(extensions) => input type="file" data-flag=(flag) accept=(extensions);,
-            FormInput::Confirm(name) => input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off";,
+            FormInputKind::Check => input type="checkbox" name=[name] data-flag=(flag);,
+            FormInputKind::Choice(all) => select name=[name] data-flag=(flag) { @for (value, label) in all { option value=(value) { (label) } } },
+            FormInputKind::Preset(all) => select data-preset { @for it in all { option data-flag=(it.args) data-body=(it.body) data-proposes=(it.defaults) { (it.label) } } },
+            FormInputKind::File(extensions) => input type="file" data-flag=(flag) accept=(extensions);,
+            FormInputKind::Confirm(name) => input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off";,
         } };
         let is_short =
-            matches!(self.input, FormInput::Count(_) | FormInput::Size { .. }) || self.name.ends_with("bridge");
+            matches!(self.input, FormInputKind::Count(_) | FormInputKind::Size { .. }) || self.name.ends_with("bridge");
         html! { label.short[is_short] { span { (self.label) } (input) @if !hint.is_empty() { small { (prose(hint)) } } } }
     }
 }
 
-impl FormInput {
+impl FormInputKind {
     /// A choice of names, preceded by an empty option if `none` labels one.
     pub(crate) fn names<'a>(none: Option<&str>, names: impl IntoIterator<Item = &'a String>) -> Self {
         let none = none.map(|label| (String::new(), label.to_owned()));

@@ -6,7 +6,7 @@ use pollux_display::units::{format_ms, format_outage};
 
 use crate::{
     cluster_overview::{ClusterOverview, PageRenderContext},
-    widgets::{StatusTone, ago, badge, count},
+    widgets::{StatusSeverity, ago, badge, count},
 };
 
 /// True if its node says that its guest runs.
@@ -15,17 +15,17 @@ fn is_running(vm: &VmView) -> bool {
 }
 
 /// Must not overstate: a cluster may survive a host failure that its VMs do not.
-pub(crate) fn summary(overview: &ClusterOverview) -> (StatusTone, String) {
+pub(crate) fn summary(overview: &ClusterOverview) -> (StatusSeverity, String) {
     let cluster = &overview.cluster;
     if !cluster.quorum {
-        return (StatusTone::Bad, "No quorum: nothing can be changed.".into());
+        return (StatusSeverity::Bad, "No quorum: nothing can be changed.".into());
     }
     if !cluster.problems.is_empty() {
         let verb = if cluster.problems.len() == 1 { "needs" } else { "need" };
-        return (StatusTone::Warning, format!("{} {verb} attention.", count(cluster.problems.len(), "problem")));
+        return (StatusSeverity::Warning, format!("{} {verb} attention.", count(cluster.problems.len(), "problem")));
     }
     if !overview.is_health_known() {
-        return (StatusTone::Warning, "The leader has not reported which hosts are up.".into());
+        return (StatusSeverity::Warning, "The leader has not reported which hosts are up.".into());
     }
     let exposed = overview.vms.iter().filter(|vm| vm.phase != Phase::Stopped && !overview.is_protected(vm)).count();
     let text = match (cluster.may_lose.unwrap_or(0), exposed) {
@@ -34,7 +34,7 @@ pub(crate) fn summary(overview: &ClusterOverview) -> (StatusTone, String) {
         (_, 1) => "Healthy, but 1 VM would stop if its host died.".into(),
         (_, many) => format!("Healthy, but {many} VMs would stop if their hosts died."),
     };
-    (StatusTone::Good, text)
+    (StatusSeverity::Good, text)
 }
 
 /// For the top of each page.

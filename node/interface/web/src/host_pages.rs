@@ -9,20 +9,21 @@ use crate::{
     cluster_overview::{ClusterOverview, PageRenderContext},
     tables,
     usage_charts::{self, CPU},
-    widgets::{self, StatusTone, badge, host_link, meter, property_list, prose, section},
+    widgets::{self, StatusSeverity, badge, host_link, meter, property_list, prose, section},
 };
 
 fn state(node: &NodeView) -> Markup {
     match (node.health, &node.drain) {
-        (Health::Down, _) => {
-            badge(StatusTone::Bad, &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))))
-        }
-        _ if node.log == LogState::Failed => badge(StatusTone::Bad, "cannot write its log"),
-        (Health::Suspect, _) => badge(StatusTone::Warning, "not responding"),
-        (Health::Unknown, _) => badge(StatusTone::Warning, "unknown"),
-        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusTone::Off, "drained"),
-        (Health::Alive, Some(_)) => badge(StatusTone::Busy, "draining"),
-        (Health::Alive, None) => badge(StatusTone::Good, "up"),
+        (Health::Down, _) => badge(
+            StatusSeverity::Bad,
+            &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))),
+        ),
+        _ if node.log == LogState::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
+        (Health::Suspect, _) => badge(StatusSeverity::Warning, "not responding"),
+        (Health::Unknown, _) => badge(StatusSeverity::Warning, "unknown"),
+        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusSeverity::Off, "drained"),
+        (Health::Alive, Some(_)) => badge(StatusSeverity::Busy, "draining"),
+        (Health::Alive, None) => badge(StatusSeverity::Good, "up"),
     }
 }
 
@@ -100,9 +101,9 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Usage
 fn pools(overview: &ClusterOverview, node: &NodeView) -> Markup {
     let row = |pool: &PoolView| {
         let state = match pool.state {
-            PoolState::Ready => badge(StatusTone::Good, "ready"),
-            PoolState::Failed => badge(StatusTone::Bad, "failed"),
-            PoolState::Unknown => badge(StatusTone::Warning, "unknown"),
+            PoolState::Ready => badge(StatusSeverity::Good, "ready"),
+            PoolState::Failed => badge(StatusSeverity::Bad, "failed"),
+            PoolState::Unknown => badge(StatusSeverity::Warning, "unknown"),
         };
         let cells = [
             html! { (pool.name) small { (pool.path) } },

@@ -11,7 +11,7 @@ use axum::{
 };
 use pollux_api::{ApiError, Usage};
 use pollux_display::units::now_ms;
-use pollux_http::{Backend, HandlerResult, caller, https::WebUi, read};
+use pollux_http::{ApiBackend, HandlerResult, caller, https::WebUi, read};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{ClusterOverview, WebUiPage, assets};
@@ -59,7 +59,7 @@ impl CachedOverview {
 
 /// Shared by all open pages, since an overview queries every node.
 struct OverviewCache {
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ApiBackend>,
     last: Mutex<Option<CachedOverview>>,
     /// By page path, with their expiry. Each also costs an RPC to every node.
     histories: Mutex<HashMap<String, (Instant, History)>>,
@@ -67,7 +67,7 @@ struct OverviewCache {
 
 type SharedCache = State<Arc<OverviewCache>>;
 
-fn routes(backend: Arc<dyn Backend>) -> Router {
+fn routes(backend: Arc<dyn ApiBackend>) -> Router {
     Router::new()
         .route(HOME, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Home, &headers).await))
         .route(EVENTS, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Events, &headers).await))

@@ -12,7 +12,7 @@ use crate::{
     actions,
     cluster_overview::{ClusterOverview, PageRenderContext},
     usage_charts::{CPU, DISKS, MEMORY, NETWORK},
-    widgets::{StatusTone, ago, badge, host_link, prose, section, table, vm_link},
+    widgets::{StatusSeverity, ago, badge, host_link, prose, section, table, vm_link},
 };
 
 /// The size of a page of guest memory.
@@ -20,31 +20,31 @@ const PAGE_BYTES: u64 = 4096;
 
 pub(crate) fn vm_state(overview: &ClusterOverview, vm: &VmView) -> Markup {
     if overview.is_host_down(vm) {
-        return badge(StatusTone::Bad, "its host is down");
+        return badge(StatusSeverity::Bad, "its host is down");
     }
     let tone = match (vm.phase, vm.runtime) {
-        (Phase::Stopped, _) if vm.desired == Desired::Stopped => StatusTone::Off,
-        (Phase::Stopped, _) if vm.failed_starts > 0 => StatusTone::Bad,
-        (Phase::Running, Runtime::Running) if vm.desired == Desired::Running && !vm.restarting => StatusTone::Good,
+        (Phase::Stopped, _) if vm.desired == Desired::Stopped => StatusSeverity::Off,
+        (Phase::Stopped, _) if vm.failed_starts > 0 => StatusSeverity::Bad,
+        (Phase::Running, Runtime::Running) if vm.desired == Desired::Running && !vm.restarting => StatusSeverity::Good,
         (Phase::Running, Runtime::Paused | Runtime::Waiting | Runtime::Fenced | Runtime::Unknown) => {
-            StatusTone::Warning
+            StatusSeverity::Warning
         }
-        _ => StatusTone::Busy,
+        _ => StatusSeverity::Busy,
     };
     badge(tone, &state(vm))
 }
 
 pub(crate) fn vm_protection(overview: &ClusterOverview, vm: &VmView) -> Markup {
     let kind = match vm.protection {
-        Protection::None => return badge(StatusTone::Off, "not protected"),
+        Protection::None => return badge(StatusSeverity::Off, "not protected"),
         Protection::Lockstep => "lockstep",
         Protection::Restart => "restart",
     };
     match &vm.secondary {
-        _ if vm.phase == Phase::Stopped => badge(StatusTone::Off, &format!("{kind}, once it runs")),
-        _ if !overview.is_protected(vm) => badge(StatusTone::Warning, &format!("{kind}, not now")),
-        Some(secondary) => badge(StatusTone::Good, &format!("{kind} with {}", secondary.node)),
-        None => badge(StatusTone::Good, kind),
+        _ if vm.phase == Phase::Stopped => badge(StatusSeverity::Off, &format!("{kind}, once it runs")),
+        _ if !overview.is_protected(vm) => badge(StatusSeverity::Warning, &format!("{kind}, not now")),
+        Some(secondary) => badge(StatusSeverity::Good, &format!("{kind} with {}", secondary.node)),
+        None => badge(StatusSeverity::Good, kind),
     }
 }
 

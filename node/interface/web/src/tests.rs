@@ -5,7 +5,7 @@ use pollux_api::{
 };
 use pollux_fixtures::api_views::{node, web};
 
-use crate::{ClusterOverview, assets, health_summary::summary, usage_charts, widgets::StatusTone};
+use crate::{ClusterOverview, assets, health_summary::summary, usage_charts, widgets::StatusSeverity};
 
 /// Three healthy nodes, with `web` in lockstep on n1 and n2.
 fn healthy() -> ClusterOverview {
@@ -64,12 +64,12 @@ fn modified(change: impl FnOnce(&mut ClusterOverview)) -> ClusterOverview {
 fn health_summary_does_not_overstate() {
     let problem = Problem::new(pollux_api::ProblemCode::NodeDown, "", "");
     for (overview, tone, expected) in [
-        (healthy(), StatusTone::Good, "survives the loss of any one host"),
-        (modified(|it| it.vms[0].protection = Protection::None), StatusTone::Good, "but 1 VM would stop"),
-        (modified(|it| it.cluster.may_lose = Some(0)), StatusTone::Good, "takes three nodes"),
-        (modified(|it| it.cluster.may_lose = None), StatusTone::Warning, "has not reported"),
-        (modified(|it| it.cluster.problems.push(problem)), StatusTone::Warning, "1 problem needs"),
-        (modified(|it| it.cluster.quorum = false), StatusTone::Bad, "No quorum"),
+        (healthy(), StatusSeverity::Good, "survives the loss of any one host"),
+        (modified(|it| it.vms[0].protection = Protection::None), StatusSeverity::Good, "but 1 VM would stop"),
+        (modified(|it| it.cluster.may_lose = Some(0)), StatusSeverity::Good, "takes three nodes"),
+        (modified(|it| it.cluster.may_lose = None), StatusSeverity::Warning, "has not reported"),
+        (modified(|it| it.cluster.problems.push(problem)), StatusSeverity::Warning, "1 problem needs"),
+        (modified(|it| it.cluster.quorum = false), StatusSeverity::Bad, "No quorum"),
     ] {
         let actual = summary(&overview);
         assert!(actual.0 == tone && actual.1.contains(expected), "{actual:?}");

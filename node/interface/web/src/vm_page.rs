@@ -13,7 +13,7 @@ use crate::{
     actions::{devices, snapshots, vm as power},
     cluster_overview::{ClusterOverview, PageRenderContext},
     tables, usage_charts,
-    widgets::{StatusTone, ago, badge, host_link, property_list, prose, section, table},
+    widgets::{StatusSeverity, ago, badge, host_link, property_list, prose, section, table},
 };
 
 pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[Usage]) -> Markup {
@@ -95,11 +95,11 @@ fn volume_cells(overview: &ClusterOverview, name: &str, size_bytes: u64, button:
 fn replicas(overview: &ClusterOverview, name: &str) -> Markup {
     let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else { return html! {} };
     let (tone, text) = match volume.health {
-        VolumeHealth::Making => (StatusTone::Busy, "being created"),
-        VolumeHealth::Ready => (StatusTone::Good, "ready"),
-        VolumeHealth::Degraded => (StatusTone::Warning, "degraded"),
-        VolumeHealth::Failed => (StatusTone::Bad, "failed"),
-        VolumeHealth::Unknown => (StatusTone::Warning, "unknown"),
+        VolumeHealth::Making => (StatusSeverity::Busy, "being created"),
+        VolumeHealth::Ready => (StatusSeverity::Good, "ready"),
+        VolumeHealth::Degraded => (StatusSeverity::Warning, "degraded"),
+        VolumeHealth::Failed => (StatusSeverity::Bad, "failed"),
+        VolumeHealth::Unknown => (StatusSeverity::Warning, "unknown"),
     };
     html! { (badge(tone, text)) small { (volume.replicas.iter().map(|it| it.place.as_str()).collect::<Vec<_>>().join(", ")) } }
 }
@@ -135,7 +135,7 @@ fn nics(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
 
 fn snapshot_section(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
     let row = |it: &SnapshotView| {
-        let name = html! { (it.name) @if !it.usable { " " (badge(StatusTone::Bad, "unfinished")) } };
+        let name = html! { (it.name) @if !it.usable { " " (badge(StatusSeverity::Bad, "unfinished")) } };
         let buttons = html! { .buttons { @for action in snapshots::for_snapshot(vm, it) { (action.button(ctx)) } } };
         (format!("snapshot-{}", it.name), [name, ago(ctx.now, it.taken), buttons])
     };

@@ -6,7 +6,7 @@ use pollux_display::units::{age, format_time};
 
 /// The severity of a state. Each has its own symbol as well as a colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StatusTone {
+pub(crate) enum StatusSeverity {
     Good,
     Busy,
     Warning,
@@ -14,7 +14,7 @@ pub(crate) enum StatusTone {
     Off,
 }
 
-impl StatusTone {
+impl StatusSeverity {
     pub(crate) const fn class(self) -> &'static str {
         match self {
             Self::Good => "good",
@@ -26,7 +26,7 @@ impl StatusTone {
     }
 }
 
-pub(crate) fn badge(tone: StatusTone, text: &str) -> Markup {
+pub(crate) fn badge(tone: StatusSeverity, text: &str) -> Markup {
     html! { span.badge.(tone.class()) { (text) } }
 }
 

@@ -19,7 +19,7 @@ use pollux_agent::{
         ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
         HotplugError, KeptGuestInfo, VolumeProvider,
     },
-    platform::{KeptGuestConfig, VmPlatform},
+    platform::{KeptGuestStoreConfig, VmPlatform},
 };
 use pollux_api::Obstacle;
 use pollux_memory::{GuestMemory, PageSet};
@@ -157,7 +157,7 @@ impl VmPlatform for FakeHost {
         assert!(self.disks.set(disks).is_ok(), "a daemon sets this once");
     }
 
-    async fn enable_kept_guests(&self, _: KeptGuestConfig) -> io::Result<()> {
+    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<()> {
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use pollux_daemon::{self as daemon, DaemonRunConfig, DaemonRunError, ScrubSettings, ShutdownSignal};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -179,8 +179,8 @@ impl TestCluster {
         self.dir.path().join(format!("{node}.sock"))
     }
 
-    pub(crate) fn client(&self, node: &str) -> Client {
-        Client::new(self.socket(node))
+    pub(crate) fn client(&self, node: &str) -> ApiClient {
+        ApiClient::new(self.socket(node))
     }
 
     /// Runs a client request to completion.

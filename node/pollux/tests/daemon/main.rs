@@ -5,7 +5,6 @@
 
 mod api;
 mod bad_input;
-mod chaos;
 mod cli;
 mod cloud_image;
 mod console;
@@ -13,6 +12,7 @@ mod dead_host;
 mod drain;
 mod event_following;
 mod fake_hosts;
+mod fault_injection;
 mod harness;
 mod join_tokens;
 mod json_compat;
@@ -28,10 +28,10 @@ mod storage;
 mod usability;
 mod users;
 mod vm_create;
-mod vm_create_lockout;
+mod vm_create_login_check;
 mod vm_definitions;
 mod vm_delete;
 mod vm_stop;
+mod vm_watchdog_and_priority;
 mod vm_why;
-mod watchdog_priority;
 mod witness;

@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerAddress, PeerRole, QuicEndpoint,
-    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, NodeTlsIdentity, PeerAddress, PeerRequestHandler, PeerRole, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_state::id::NodeId;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers::FORWARD};
@@ -107,7 +107,7 @@ fn witness_certificate_cannot_fetch_ca_key() {
 /// Rejects every request.
 struct RejectingService;
 
-impl LinkService for RejectingService {
+impl PeerRequestHandler for RejectingService {
     fn allowed(&self, _: u16) -> AllowedPeerRoles {
         AllowedPeerRoles::None
     }
@@ -116,15 +116,15 @@ impl LinkService for RejectingService {
         AllowedPeerRoles::None
     }
 
-    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::internal("nobody is here")) })
+    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
+        Box::pin(async move { Err(RpcErrorReply::internal("nobody is here")) })
     }
 
     fn session(&self, _: VerifiedPeer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
         Box::pin(async move {})
     }
 
-    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::internal("nobody is here")) })
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
+        Box::pin(async move { Err(RpcErrorReply::internal("nobody is here")) })
     }
 }

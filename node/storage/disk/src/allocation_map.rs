@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use crate::disk::BLOCK_BYTES;
+use crate::block_backend::BLOCK_BYTES;
 
 /// Blocks in a chunk.
 const CHUNK_BLOCKS: u64 = 16_384;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
 
-use crate::disk::TRANSFER_BYTES_MAX;
+use crate::block_backend::TRANSFER_BYTES_MAX;
 
 /// Maximum size of unused buffers that are kept, in bytes: sixteen requests of 1 MiB, as many as QEMU has in flight.
 const CACHED_BYTES_MAX: usize = 16 << 20;

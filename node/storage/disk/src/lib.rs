@@ -6,15 +6,15 @@
 //! ```
 //!
 //! [`nbd`] is the server: a pure part that converts between bytes and operations, and a thin one with the socket. It
-//! serves a [`Disk`] of any kind. [`Pool`] and [`Replica`] implement one copy of a volume on this node. It must never
+//! serves a [`BlockBackend`] of any kind. [`Pool`] and [`Replica`] implement one copy of a volume on this node. It must never
 //! depend on who may write, nor on other copies: packages above it decide that.
 //!
 //! Data is copied once on its way in, from the socket to the memory from which the file is written, and once on its way
 //! out.
 
 mod allocation_map;
+mod block_backend;
 mod buffer_pool;
-mod disk;
 mod engine;
 mod faults;
 pub mod nbd;
@@ -24,11 +24,11 @@ mod zero_detection;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
-pub use buffer_pool::{BufferPool, IoBuffer};
-pub use disk::{
-    BLOCK_BYTES, DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
-    SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform, poll_idle, read,
+pub use block_backend::{
+    BLOCK_BYTES, BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag,
+    ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform, poll_idle, read,
 };
+pub use buffer_pool::{BufferPool, IoBuffer};
 pub use engine::IoEngineKind;
 pub use faults::{InjectedIoFault, PoolFaultInjector};
 pub use replica::{

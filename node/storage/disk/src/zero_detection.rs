@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::disk::BLOCK_BYTES;
+use crate::block_backend::BLOCK_BYTES;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Number of bytes that are examined before an early exit: wide enough for the processor's widest instructions.

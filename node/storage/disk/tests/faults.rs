@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use crate::fixture::*;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, InjectedIoFault, perform};
+use pollux_disk::{BlockBackend, DiskError, DiskOp, DiskOpOutput, InjectedIoFault, perform};
 use tokio::time::{Instant, sleep_until};
 
 /// Longer than these operations take without a fault.
 const FAULT: Duration = Duration::from_millis(400);
 
-async fn write(disk: &mut impl Disk) -> Result<DiskOpOutput, DiskError> {
+async fn write(disk: &mut impl BlockBackend) -> Result<DiskOpOutput, DiskError> {
     perform(disk, DiskOp::Write { offset: 0, data: vec![7; 4096].into(), durable: true }).await
 }
 
-async fn read(disk: &mut impl Disk) -> Result<DiskOpOutput, DiskError> {
+async fn read(disk: &mut impl BlockBackend) -> Result<DiskOpOutput, DiskError> {
     perform(disk, DiskOp::Read { offset: 0, bytes: 4096 }).await
 }
 

@@ -26,7 +26,7 @@ async fn extents(disk: &mut Replica) -> Vec<DataOrHoleExtent> {
 }
 
 /// Waits for `count` completions.
-async fn completions(disk: &mut Replica, count: usize) -> Vec<IoCompletion> {
+async fn completions(disk: &mut Replica, count: usize) -> Vec<DiskOpCompletion> {
     let mut done = Vec::new();
     while done.len() < count {
         std::future::poll_fn(|cx| disk.poll(cx, &mut done)).await;
@@ -71,10 +71,10 @@ fn uncached_data_is_read_correctly() {
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
         for tag in 0..64 {
-            disk.submit(IoTag(tag), DiskOp::Read { offset: tag * 65536, bytes: 65536 });
+            disk.submit(DiskOpTag(tag), DiskOp::Read { offset: tag * 65536, bytes: 65536 });
         }
 
-        for IoCompletion { tag, result } in completions(&mut disk, 64).await {
+        for DiskOpCompletion { tag, result } in completions(&mut disk, 64).await {
             let DiskOpOutput::Read(pieces) = result.unwrap() else { panic!("a read returns data") };
             let at = usize::try_from(tag.0).unwrap() * 65536;
             assert!(ReadSegment::concat(&pieces) == data[at..at + 65536]);
@@ -227,9 +227,9 @@ fn concurrent_operations_complete_exactly_once() {
         // More than an engine's queue holds.
         for tag in 0..1000 {
             let data = vec![u8::try_from(tag % 250 + 1).unwrap(); 4096].into();
-            disk.submit(IoTag(tag), DiskOp::Write { offset: tag * 4096, data, durable: tag % 10 == 0 });
+            disk.submit(DiskOpTag(tag), DiskOp::Write { offset: tag * 4096, data, durable: tag % 10 == 0 });
         }
-        disk.submit(IoTag(1000), DiskOp::Flush);
+        disk.submit(DiskOpTag(1000), DiskOp::Flush);
         let done = completions(&mut disk, 1001).await;
         let mut tags: Vec<u64> = done.into_iter().map(|done| done.result.map(|_| done.tag.0).unwrap()).collect();
         tags.sort_unstable();
@@ -285,7 +285,7 @@ fn exclusive_lock_lasts_until_the_last_write() {
         // Dropped with writes in flight: none may land after the next open.
         for tag in 0..16 {
             let data = vec![9; 1 << 20].into();
-            disk.submit(IoTag(tag), DiskOp::Write { offset: tag * MIB, data, durable: false });
+            disk.submit(DiskOpTag(tag), DiskOp::Write { offset: tag * MIB, data, durable: false });
         }
         let mut done = Vec::new();
         let started = std::future::poll_fn(|cx| Poll::Ready(disk.poll(cx, &mut done)));

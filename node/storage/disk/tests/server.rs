@@ -28,7 +28,7 @@ struct NbdMockDiskState {
     /// In the order in which they came.
     log: Vec<String>,
     pending: BTreeMap<u64, DiskOp>,
-    done: Vec<IoCompletion>,
+    done: Vec<DiskOpCompletion>,
     waker: Option<Waker>,
     /// If present, the disk completes operations itself, and keeps unflushed writes here.
     write_cache: Option<Vec<u64>>,
@@ -67,7 +67,7 @@ impl MockDisk {
             let tag =
                 *state.pending.iter().find(|(_, pending)| offset(pending) == at).expect("the operation is pending").0;
             state.pending.remove(&tag);
-            state.done.push(IoCompletion { tag: IoTag(tag), result });
+            state.done.push(DiskOpCompletion { tag: DiskOpTag(tag), result });
         });
     }
 }
@@ -83,7 +83,7 @@ fn offset(operation: &DiskOp) -> u64 {
     }
 }
 
-impl Disk for MockDisk {
+impl BlockBackend for MockDisk {
     fn size(&self) -> u64 {
         SIZE
     }
@@ -92,7 +92,7 @@ impl Disk for MockDisk {
         true
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         self.with(|state| {
             if let Some(cache) = &mut state.write_cache {
                 if let DiskOp::Write { offset, durable, .. } = operation {
@@ -101,7 +101,7 @@ impl Disk for MockDisk {
                 } else if matches!(operation, DiskOp::Flush) && !state.skips_flush {
                     state.stable.append(cache);
                 }
-                return state.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
+                return state.done.push(DiskOpCompletion { tag, result: Ok(DiskOpOutput::Done) });
             }
             let line = match &operation {
                 DiskOp::Read { offset, .. } => format!("read {offset}"),
@@ -117,7 +117,7 @@ impl Disk for MockDisk {
         });
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         let mut state = self.0.lock().unwrap();
         done.append(&mut state.done);
         if done.is_empty() {
@@ -130,7 +130,7 @@ impl Disk for MockDisk {
 }
 
 /// Serves `disk` to the client of `test`; returns why the server exited.
-fn run_server(mut disk: impl Disk, test: impl AsyncFnOnce(NbdClient, CancellationToken)) -> NbdExit {
+fn run_server(mut disk: impl BlockBackend, test: impl AsyncFnOnce(NbdClient, CancellationToken)) -> NbdExit {
     let options = NbdServeOptions { name: "web-0".to_owned(), read_only: false };
     let stop = CancellationToken::new();
     run(async {

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{
-    DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
+    BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
     nbd::{NbdServeOptions, serve},
     perform,
 };
@@ -177,7 +177,7 @@ pub struct UntruncatedImage(InspectedImage);
 ///
 /// # Errors
 /// See [`ImageConvertError`].
-pub async fn import<D: Disk + ?Sized>(
+pub async fn import<D: BlockBackend + ?Sized>(
     tool: &QemuImg,
     UntruncatedImage(image): &UntruncatedImage,
     volume: &mut D,
@@ -222,8 +222,8 @@ type FormattedDisk<'a, D> = (&'a mut D, DiskImageFormat);
 /// Lets `qemu-img` copy a disk to another that is all holes.
 async fn convert(
     tool: &QemuImg,
-    from: FormattedDisk<'_, impl Disk>,
-    to: FormattedDisk<'_, impl Disk>,
+    from: FormattedDisk<'_, impl BlockBackend>,
+    to: FormattedDisk<'_, impl BlockBackend>,
 ) -> Result<QemuImgExit, ImageConvertError> {
     run_on_disks(tool, &["convert", "-n", "--target-is-zero", "-O", to.1.as_str()], from, to, false).await
 }
@@ -231,8 +231,8 @@ async fn convert(
 /// Lets `qemu-img` compare two disks.
 async fn compare(
     tool: &QemuImg,
-    one: FormattedDisk<'_, impl Disk>,
-    other: FormattedDisk<'_, impl Disk>,
+    one: FormattedDisk<'_, impl BlockBackend>,
+    other: FormattedDisk<'_, impl BlockBackend>,
 ) -> Result<(), ImageConvertError> {
     let exit = run_on_disks(tool, &["compare", "-q"], one, other, true).await?;
     match exit.status.code() {
@@ -246,8 +246,8 @@ async fn compare(
 async fn run_on_disks(
     tool: &QemuImg,
     args: &[&str],
-    (from, from_format): FormattedDisk<'_, impl Disk>,
-    (to, to_format): FormattedDisk<'_, impl Disk>,
+    (from, from_format): FormattedDisk<'_, impl BlockBackend>,
+    (to, to_format): FormattedDisk<'_, impl BlockBackend>,
     read_only: bool,
 ) -> Result<QemuImgExit, ImageConvertError> {
     let (from_ours, from_theirs) = socket_pair()?;
@@ -269,7 +269,7 @@ async fn run_on_disks(
 ///
 /// # Errors
 /// See [`ImageConvertError`].
-pub async fn export<D: Disk + ?Sized>(
+pub async fn export<D: BlockBackend + ?Sized>(
     tool: &QemuImg,
     volume: &mut D,
     size: u64,
@@ -284,7 +284,7 @@ pub async fn export<D: Disk + ?Sized>(
     }
 }
 
-async fn export_qcow2<D: Disk + ?Sized>(
+async fn export_qcow2<D: BlockBackend + ?Sized>(
     tool: &QemuImg,
     mut volume: MeteredDisk<'_, D>,
     file: Arc<File>,
@@ -310,7 +310,7 @@ async fn export_qcow2<D: Disk + ?Sized>(
 }
 
 /// Copies the bytes of `volume`, holes staying holes.
-async fn export_raw<D: Disk>(
+async fn export_raw<D: BlockBackend>(
     volume: &mut D,
     file: Arc<File>,
     progress: &watch::Sender<ImageConvertProgress>,
@@ -351,7 +351,10 @@ async fn export_raw<D: Disk>(
 
 /// Examines a disk from `at` on: returns the number of bytes covered, and the data among them, each piece with its
 /// offset.
-async fn read_next_extent(disk: &mut impl Disk, at: u64) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
+async fn read_next_extent(
+    disk: &mut impl BlockBackend,
+    at: u64,
+) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
     let left = disk.size() - at;
     let status = DiskOp::BlockStatus { offset: at, bytes: left, extents_max: 1 };
     let DiskOpOutput::Extents(extents) = perform(disk, status).await? else {
@@ -406,19 +409,19 @@ struct MeteredDisk<'a, D: ?Sized> {
     progress: &'a watch::Sender<ImageConvertProgress>,
     counts_reads: bool,
     left: Option<u64>,
-    refused: Vec<IoCompletion>,
+    refused: Vec<DiskOpCompletion>,
     exceeded: bool,
     writeback: WritebackLimiter,
 }
 
-impl<'a, D: Disk + ?Sized> MeteredDisk<'a, D> {
+impl<'a, D: BlockBackend + ?Sized> MeteredDisk<'a, D> {
     fn new(disk: &'a mut D, progress: &'a watch::Sender<ImageConvertProgress>, left: Option<u64>) -> Self {
         let (size, writeback) = (disk.size(), WritebackLimiter::default());
         Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false, writeback }
     }
 }
 
-impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
+impl<D: BlockBackend + ?Sized> BlockBackend for MeteredDisk<'_, D> {
     fn size(&self) -> u64 {
         self.size
     }
@@ -427,7 +430,7 @@ impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
         self.disk.fast_zeroes()
     }
 
-    fn submit(&mut self, tag: IoTag, mut operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, mut operation: DiskOp) {
         match &mut operation {
             DiskOp::Read { bytes, .. } if self.counts_reads => {
                 self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
@@ -437,7 +440,7 @@ impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
                 if let Some(left) = &mut self.left {
                     let Some(after) = left.checked_sub(bytes) else {
                         self.exceeded = true;
-                        self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
+                        self.refused.push(DiskOpCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
                         return;
                     };
                     *left = after;
@@ -454,7 +457,7 @@ impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
         self.disk.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         if self.refused.is_empty() {
             return self.disk.poll(cx, done);
         }

@@ -8,7 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::{DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment};
+use pollux_disk::{
+    BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
+};
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
     io::Errno,
@@ -24,8 +26,8 @@ const SECTOR: u64 = 512;
 pub(crate) struct FileDisk {
     slice: FileSlice,
     size: u64,
-    waiting: Vec<(IoTag, DiskOp)>,
-    running: JoinSet<IoCompletion>,
+    waiting: Vec<(DiskOpTag, DiskOp)>,
+    running: JoinSet<DiskOpCompletion>,
 }
 
 impl FileDisk {
@@ -36,7 +38,7 @@ impl FileDisk {
     }
 }
 
-impl Disk for FileDisk {
+impl BlockBackend for FileDisk {
     fn size(&self) -> u64 {
         self.size
     }
@@ -45,14 +47,14 @@ impl Disk for FileDisk {
         false
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         self.waiting.push((tag, operation));
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         for (tag, operation) in self.waiting.drain(..) {
             let (slice, size) = (self.slice.clone(), self.size);
-            self.running.spawn_blocking(move || IoCompletion { tag, result: execute(&slice, size, operation) });
+            self.running.spawn_blocking(move || DiskOpCompletion { tag, result: execute(&slice, size, operation) });
         }
         let before = done.len();
         while let Poll::Ready(Some(ended)) = self.running.poll_join_next(cx) {

@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::{Disk, DiskOp, IoCompletion, IoTag, Replica};
+use pollux_disk::{BlockBackend, DiskOp, DiskOpCompletion, DiskOpTag, Replica};
 use pollux_image::{DiskImageFormat, IncrementalImage, apply, export_changes, import};
 use tokio::sync::watch;
 
@@ -29,7 +29,7 @@ impl FsyncSizeRecorder {
     }
 }
 
-impl Disk for FsyncSizeRecorder {
+impl BlockBackend for FsyncSizeRecorder {
     fn size(&self) -> u64 {
         self.replica.size()
     }
@@ -38,7 +38,7 @@ impl Disk for FsyncSizeRecorder {
         self.replica.fast_zeroes()
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         if let DiskOp::Write { data, .. } = &operation {
             self.unsynced_bytes += data.len();
         }
@@ -48,7 +48,7 @@ impl Disk for FsyncSizeRecorder {
         self.replica.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         self.replica.poll(cx, done)
     }
 }

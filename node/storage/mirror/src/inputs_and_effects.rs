@@ -8,7 +8,7 @@ use pollux_wire::id::{Generation, ReplicaId};
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
     handover_seal::MirrorHandoverSeal,
-    request::{Digest, GuestIoId, GuestIoRequest, ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult},
+    request::{DiskRangeDigest, GuestIoId, GuestIoRequest, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult},
 };
 
 /// The reason why a piece was not compared.
@@ -33,7 +33,7 @@ pub enum MirrorInput {
         /// The tag from [`MirrorEffect::Submit`].
         tag: ReplicaOpTag,
         /// The result.
-        outcome: Result<(), ReplicaFailure>,
+        outcome: Result<(), ReplicaOpError>,
     },
     /// The session with a replica has ended: none of its open requests will be answered.
     Disconnected {
@@ -133,7 +133,7 @@ pub enum MirrorInput {
         /// The tag from [`MirrorEffect::Submit`].
         tag: ReplicaOpTag,
         /// The digest of the range.
-        digest: Digest,
+        digest: DiskRangeDigest,
     },
 }
 
@@ -211,7 +211,7 @@ pub enum MirrorEffect {
         /// then nothing is repaired.
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         /// The authoritative digest, if the piece was compared.
-        digest: Option<Digest>,
+        digest: Option<DiskRangeDigest>,
     },
     /// No requests are made and none succeeds from here on.
     Stopped {

@@ -58,8 +58,8 @@ pub use inputs_and_effects::{
 };
 pub use mirror::{Mirror, MirrorLimits};
 pub use request::{
-    Digest, GuestIoId, GuestIoKind, GuestIoRequest, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag,
-    RequestResult, WriteKind,
+    DiskRangeDigest, GuestIoId, GuestIoKind, GuestIoRequest, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
+    ReplicaOpTag, RequestResult, WriteKind,
 };
 pub use resync_plan::{ReplicaDirtyMap, ResyncPlan, plan_resync};
 pub use undo_log::{EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError, UndoStep};

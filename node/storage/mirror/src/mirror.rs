@@ -27,7 +27,7 @@ use crate::{
     hot_extents::HotExtents,
     inputs_and_effects::{MirrorEffect, MirrorInput, MirrorStatus, MirrorStopReason, ReplicaStatus},
     range_locks::RangeLocks,
-    request::{GuestIoId, GuestIoRequest, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag},
+    request::{GuestIoId, GuestIoRequest, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag},
 };
 
 /// Maximum time between two events that counts as elapsed, in milliseconds. [`MirrorInput::Tick`] comes more often, so a
@@ -110,7 +110,7 @@ pub struct Mirror {
     /// Pending requests to members to drop a bitmap.
     bitmap_removals: BTreeSet<ReplicaOpTag>,
     /// The mirror's own flush, which lets extents settle.
-    flush: Option<InternalFlush>,
+    flush: Option<MirrorInitiatedFlush>,
     /// Abandoned writes still in flight to an out-of-sync replica. Copies to the same range must wait for them.
     stragglers: BTreeMap<ReplicaOpTag, (ReplicaId, Range<u64>)>,
     /// Flushes of replicas that are catching up, with the extents that they cover.
@@ -130,7 +130,7 @@ pub struct Mirror {
     /// Size of the next piece to copy or compare, in bytes.
     piece_bytes: u64,
     comparison: Option<ReplicaCompareState>,
-    hash: HashAlgorithm,
+    hash: RangeDigestAlgorithm,
     /// Requests whose state has changed.
     touched: Vec<GuestIoId>,
     review_all: bool,
@@ -157,7 +157,7 @@ pub struct Mirror {
 
 /// A flush issued by the mirror rather than the guest.
 #[derive(Debug)]
-struct InternalFlush {
+struct MirrorInitiatedFlush {
     /// The clock when it began.
     covers: u64,
     /// Number of extents that may stay hot.
@@ -260,7 +260,7 @@ impl Mirror {
             credit: 0,
             piece_bytes: limits.copy_bytes,
             comparison: None,
-            hash: HashAlgorithm::Blake3,
+            hash: RangeDigestAlgorithm::Blake3,
             touched: Vec::new(),
             review_all: false,
             freed: false,
@@ -285,7 +285,7 @@ impl Mirror {
         let mut fx = Vec::new();
         if self.stopped {
             if let MirrorInput::Request(request) = event {
-                fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaFailure::Fenced) });
+                fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaOpError::Fenced) });
             }
             return fx;
         }
@@ -397,10 +397,10 @@ impl Mirror {
         self.advance_finish(fx);
     }
 
-    fn on_done(&mut self, tag: ReplicaOpTag, outcome: Result<(), ReplicaFailure>, fx: &mut Vec<MirrorEffect>) {
+    fn on_done(&mut self, tag: ReplicaOpTag, outcome: Result<(), ReplicaOpError>, fx: &mut Vec<MirrorEffect>) {
         let Some(PendingReplicaOp { replica, purpose, .. }) = self.pending.remove(&tag) else { return };
         self.stragglers.remove(&tag);
-        if outcome == Err(ReplicaFailure::Fenced) {
+        if outcome == Err(ReplicaOpError::Fenced) {
             self.stop(MirrorStopReason::Stale, fx);
             return;
         }

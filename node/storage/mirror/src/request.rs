@@ -31,11 +31,11 @@ pub struct GuestIoRequest {
 
 /// A collision-resistant digest of the content of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Digest(pub [u8; 32]);
+pub struct DiskRangeDigest(pub [u8; 32]);
 
 /// The function by which a [`Digest`] is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HashAlgorithm {
+pub enum RangeDigestAlgorithm {
     /// Supported by every version.
     Sha256,
     /// More than twice as fast.
@@ -107,18 +107,18 @@ pub enum ReplicaOp {
     /// ([`crate::ReplicaDirtyBitmaps::record_missing`]).
     RecordMissing(ReplicaId, VolumeChunkSet),
     /// Return the digest of a range; holes count as zeros. Ends with [`crate::MirrorInput::Digest`].
-    Digest(HashAlgorithm),
+    Digest(RangeDigestAlgorithm),
     /// Later requests belong to the next epoch of a guest in lockstep; `None`: lockstep has ended. It does not come
     /// from a mirror: the shell sends it between two requests of the guest.
     Epoch(Option<EpochBoundary>),
 }
 
 /// The result of a guest request.
-pub type RequestResult = Result<(), ReplicaFailure>;
+pub type RequestResult = Result<(), ReplicaOpError>;
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReplicaFailure {
+pub enum ReplicaOpError {
     /// The replica's pool is full.
     #[error("{POOL_FULL}")]
     NoSpace,

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A device is formatted only if nothing at all is recognised on it. A former pool of this node is mounted as it is;
-//! its marker identifies it. Another host's pool is never mounted ([`super::device_owner`]): that host may have it
+//! its marker identifies it. Another host's pool is never mounted ([`super::device_owner_node`]): that host may have it
 //! mounted, and two writers destroy a file system. A mount left by an earlier incarnation is reused if it is writable.
 //! The device is unmounted when the pool is removed and when the daemon exits.
 
@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, statfs, statvfs};
 
 use super::{
-    device_owner::PoolDeviceOwner,
+    device_owner_node::PoolDeviceOwnerNode,
     pool_name_locks::{PoolNameLockGuard, PoolNameLocks},
 };
 
@@ -93,7 +93,7 @@ pub enum PoolDeviceError {
 #[derive(Debug)]
 pub(super) struct PoolDevices {
     base: PathBuf,
-    owner: PoolDeviceOwner,
+    owner: PoolDeviceOwnerNode,
     /// Names of pools that are being added. The cluster may not know them yet.
     adding: Mutex<BTreeSet<String>>,
     locks: PoolNameLocks,
@@ -103,7 +103,7 @@ pub(super) struct PoolDevices {
 
 impl PoolDevices {
     /// Devices that belong to `owner`, mounted in directories of `base`.
-    pub(super) fn new(base: PathBuf, owner: PoolDeviceOwner) -> Self {
+    pub(super) fn new(base: PathBuf, owner: PoolDeviceOwnerNode) -> Self {
         Self { base, owner, adding: Mutex::default(), locks: PoolNameLocks::default(), retained: AtomicU64::new(0) }
     }
 
@@ -410,7 +410,7 @@ pub(super) mod tests {
     }
 
     fn devices(dir: &tempfile::TempDir) -> PoolDevices {
-        PoolDevices::new(dir.path().join("pools"), PoolDeviceOwner::new("c1", NodeId(1)))
+        PoolDevices::new(dir.path().join("pools"), PoolDeviceOwnerNode::new("c1", NodeId(1)))
     }
 
     /// A newly formatted device that is mounted as pool `fast`, and its mount point.
@@ -473,7 +473,7 @@ pub(super) mod tests {
             devices(&dir).ensure_mounted(&devices(&dir).lock("fast"), &device.device).expect_err("nothing is on it");
         assert!(refused.to_string().contains("holds no pool file system"), "{refused}");
         for (cluster, node) in [("c1", 2), ("c2", 1)] {
-            let others = PoolDevices::new(dir.path().join("others"), PoolDeviceOwner::new(cluster, NodeId(node)));
+            let others = PoolDevices::new(dir.path().join("others"), PoolDeviceOwnerNode::new(cluster, NodeId(node)));
             others.prepare(&others.lock("fast"), &device.device).expect("it is empty, or that node's");
             let before = fs::read(&device.device).expect("it can be read");
             let refused = devices(&dir).prepare(&devices(&dir).lock("fast"), &device.device).expect_err("another's");

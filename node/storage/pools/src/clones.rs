@@ -28,7 +28,7 @@ pub enum ReplicaCloneError {
     #[error("the snapshot was interrupted; delete it, and take another")]
     NotPinned,
     /// The pool is full.
-    #[error("{}", pollux_mirror::ReplicaFailure::NoSpace)]
+    #[error("{}", pollux_mirror::ReplicaOpError::NoSpace)]
     NoSpace,
     /// The pool cannot be used.
     #[error(transparent)]

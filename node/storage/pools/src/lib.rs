@@ -20,7 +20,7 @@ mod block_device_pools;
 mod claim_directory;
 mod clones;
 mod compare_locks;
-mod device_owner;
+mod device_owner_node;
 mod idle_volume_hold;
 mod incarnations;
 mod local_pools;

@@ -23,7 +23,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     block_device_pools::{PoolDeviceError, PoolDevices},
-    device_owner::PoolDeviceOwner,
+    device_owner_node::PoolDeviceOwnerNode,
     incarnations::{PoolIncarnation, PoolIncarnations},
     pool_name_locks::PoolNameLockGuard,
 };
@@ -160,18 +160,18 @@ pub(super) struct LocalPools {
     node: NodeId,
     devices: PoolDevices,
     open: PoolOpener,
-    all: Mutex<HashMap<PoolId, PoolEntry>>,
+    all: Mutex<HashMap<PoolId, LocalPoolRecord>>,
     incarnations: PoolIncarnations,
     /// Rises whenever an attempt to open a pool ends.
     opened: watch::Sender<u64>,
 }
 
-struct PoolEntry {
+struct LocalPoolRecord {
     name: String,
-    state: PoolEntryState,
+    state: PoolOpenState,
 }
 
-enum PoolEntryState {
+enum PoolOpenState {
     Ready { pool: Pool, incarnation: PoolIncarnation },
     Opening { since: SystemTime },
     Failed { error: Arc<PoolOpenError>, at: Instant },
@@ -184,7 +184,8 @@ impl LocalPools {
     }
 
     fn with_opener(cluster: String, node: NodeId, mounts: PathBuf, open: PoolOpener) -> Self {
-        let (devices, opened) = (PoolDevices::new(mounts, PoolDeviceOwner::new(&cluster, node)), watch::Sender::new(0));
+        let (devices, opened) =
+            (PoolDevices::new(mounts, PoolDeviceOwnerNode::new(&cluster, node)), watch::Sender::new(0));
         Self { cluster, node, devices, open, all: Mutex::default(), incarnations: PoolIncarnations::default(), opened }
     }
 
@@ -256,14 +257,14 @@ impl LocalPools {
         let path = PathBuf::from(&pool.path);
         let mut all = self.all.lock();
         match all.get(&pool.id).map(|known| &known.state) {
-            Some(PoolEntryState::Ready { pool, .. }) => return Ok(pool.clone()),
-            Some(PoolEntryState::Opening { since }) => {
+            Some(PoolOpenState::Ready { pool, .. }) => return Ok(pool.clone()),
+            Some(PoolOpenState::Opening { since }) => {
                 return Err(Arc::new(PoolOpenError::Opening { path, since: *since }));
             }
-            Some(PoolEntryState::Failed { error, at }) if at.elapsed() < Duration::from_millis(RETRY_MS) => {
+            Some(PoolOpenState::Failed { error, at }) if at.elapsed() < Duration::from_millis(RETRY_MS) => {
                 return Err(Arc::clone(error));
             }
-            Some(PoolEntryState::Failed { .. }) | None => {}
+            Some(PoolOpenState::Failed { .. }) | None => {}
         }
         let since = SystemTime::now();
         let (this, id, at) = (Arc::clone(self), pool.id, path.clone());
@@ -279,21 +280,21 @@ impl LocalPools {
             this.finish_open(id, since, opened);
         });
         let (state, error) = match spawned {
-            Ok(_) => (PoolEntryState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
+            Ok(_) => (PoolOpenState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
             Err(source) => {
                 let error = Arc::new(PoolOpenError::Io { path, source });
-                (PoolEntryState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
+                (PoolOpenState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
             }
         };
-        all.insert(pool.id, PoolEntry { name: pool.name.clone(), state });
+        all.insert(pool.id, LocalPoolRecord { name: pool.name.clone(), state });
         Err(error)
     }
 
     /// The pools that are open.
     pub(super) fn open_pools(&self) -> Vec<Pool> {
-        let open = |known: &PoolEntry| match &known.state {
-            PoolEntryState::Ready { pool, .. } => Some(pool.clone()),
-            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
+        let open = |known: &LocalPoolRecord| match &known.state {
+            PoolOpenState::Ready { pool, .. } => Some(pool.clone()),
+            PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
         };
         self.all.lock().values().filter_map(open).collect()
     }
@@ -301,14 +302,13 @@ impl LocalPools {
     /// Records the result of an attempt to open a pool that began at `began`.
     fn finish_open(&self, id: PoolId, began: SystemTime, opened: Result<(PoolIncarnation, Pool), PoolOpenError>) {
         let state = match opened {
-            Ok((incarnation, pool)) => PoolEntryState::Ready { pool, incarnation },
-            Err(error) => PoolEntryState::Failed { error: Arc::new(error), at: Instant::now() },
+            Ok((incarnation, pool)) => PoolOpenState::Ready { pool, incarnation },
+            Err(error) => PoolOpenState::Failed { error: Arc::new(error), at: Instant::now() },
         };
         let awaited = {
             let mut all = self.all.lock();
             let known = all.get_mut(&id);
-            let known =
-                known.filter(|known| matches!(known.state, PoolEntryState::Opening { since } if since == began));
+            let known = known.filter(|known| matches!(known.state, PoolOpenState::Opening { since } if since == began));
             let awaited = known.is_some();
             if let Some(known) = known {
                 known.state = state;
@@ -337,10 +337,10 @@ impl LocalPools {
     /// Returns the incarnations of the forgotten pools that were `removed`; `None`: all pools are known.
     fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<PoolIncarnation>> {
         // Dropped after the lock is released: closing a pool that hangs may block.
-        let forgotten: Vec<(PoolId, PoolEntry)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
+        let forgotten: Vec<(PoolId, LocalPoolRecord)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
         let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
-            PoolEntryState::Ready { incarnation, .. } => Some(incarnation.clone()),
-            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
+            PoolOpenState::Ready { incarnation, .. } => Some(incarnation.clone()),
+            PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
         });
         let ended: Vec<PoolIncarnation> = ended.collect();
         (!forgotten.is_empty()).then_some(ended)
@@ -362,7 +362,7 @@ impl LocalPools {
     /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
     pub(super) fn close(&self) {
         let closed: Vec<_> =
-            self.all.lock().extract_if(|_, known| !matches!(known.state, PoolEntryState::Opening { .. })).collect();
+            self.all.lock().extract_if(|_, known| !matches!(known.state, PoolOpenState::Opening { .. })).collect();
         // After the lock is released: closing a pool that hangs may block.
         drop(closed);
         self.devices.cancel_adds();

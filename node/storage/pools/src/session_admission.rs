@@ -52,7 +52,7 @@ pub(super) enum ReplicaConnectError {
     #[error(transparent)]
     Refused(#[from] pollux_volume::Refusal),
     #[error(transparent)]
-    Remote(#[from] pollux_volume::RemoteReplicaError),
+    Remote(#[from] pollux_volume::RemoteReplicaOpenError),
 }
 
 #[async_trait]

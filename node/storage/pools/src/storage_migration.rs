@@ -314,7 +314,7 @@ mod tests {
     use pollux_state::{
         id::PoolId,
         operation::Operation,
-        volume::{Pool, VerifiedCopy},
+        volume::{Pool, VerifiedReplicaCopy},
     };
 
     use super::*;
@@ -326,7 +326,7 @@ mod tests {
 
     /// A volume whose new replica was found equal, and whose old one has left the set.
     fn migrated() -> (ClusterState, Volume) {
-        let kept = Some(VerifiedCopy { since: 0, report: ReplicaCopyReport::default() });
+        let kept = Some(VerifiedReplicaCopy { since: 0, report: ReplicaCopyReport::default() });
         let moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
         let it = Volume { version: 5, moving, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
         let kind = OperationKind::MoveVolume {
@@ -386,7 +386,7 @@ mod tests {
         let (other, _) = migrated();
         state.operations = other.operations;
         it = Volume { set: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
-        let kept = Some(VerifiedCopy { since: 0, report: ReplicaCopyReport::default() });
+        let kept = Some(VerifiedReplicaCopy { since: 0, report: ReplicaCopyReport::default() });
         it.moving = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), kept });
         assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [OLD]);
     }

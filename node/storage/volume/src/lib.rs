@@ -30,8 +30,7 @@ mod undo_journal;
 mod volume;
 
 pub use flash::{
-    FirmwareFlash, FirmwareFlashHandle, FlashInitError, TpmSaveTask, TpmSaver, TpmStateError, load as load_state,
-    prepare,
+    FirmwareNvram, NvramInitError, NvramSaveObserver, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
 };
 pub use local::LocalReplica;
 pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
@@ -39,7 +38,7 @@ pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 pub use session::{
-    BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaError,
+    BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaOpenError,
     ReplicaSessionEndReason, serve,
 };
 pub use session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaPath, ReplicaSessionAuthorizer, ReplicaSessionId};

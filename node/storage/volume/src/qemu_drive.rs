@@ -17,7 +17,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag};
+use pollux_disk::{BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -30,9 +30,9 @@ pub struct QemuFacingDrive {
     shared: Arc<SharedDriveState>,
     volume: Option<Box<Volume>>,
     /// Requests in flight on the volume, with their submission times.
-    in_flight: Vec<(IoTag, Instant)>,
+    in_flight: Vec<(DiskOpTag, Instant)>,
     /// Completed without the volume.
-    completed: Vec<IoCompletion>,
+    completed: Vec<DiskOpCompletion>,
     inserts: mpsc::Receiver<DriveInsertVolumeRequest>,
 }
 
@@ -115,7 +115,7 @@ impl QemuFacingDrive {
     fn install(&mut self, DriveInsertVolumeRequest { volume, done }: DriveInsertVolumeRequest) {
         // Requests in flight went to a volume under an earlier generation, which is gone: the device keeps them and
         // repeats them.
-        let fenced = |(tag, _)| IoCompletion { tag, result: Err(DiskError::Fenced) };
+        let fenced = |(tag, _)| DiskOpCompletion { tag, result: Err(DiskError::Fenced) };
         self.completed.extend(self.in_flight.drain(..).map(fenced));
         self.volume = Some(volume);
         self.shared.saving_guest.store(false, Ordering::Release);
@@ -168,7 +168,7 @@ impl DriveHandle {
     }
 }
 
-impl Disk for QemuFacingDrive {
+impl BlockBackend for QemuFacingDrive {
     fn size(&self) -> u64 {
         self.shared.size.load(Ordering::Acquire)
     }
@@ -177,9 +177,9 @@ impl Disk for QemuFacingDrive {
         true
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         if matches!(operation, DiskOp::Flush) && self.has_nothing_to_flush() {
-            return self.completed.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
+            return self.completed.push(DiskOpCompletion { tag, result: Ok(DiskOpOutput::Done) });
         }
         match &mut self.volume {
             Some(volume) => {
@@ -196,11 +196,11 @@ impl Disk for QemuFacingDrive {
                 self.in_flight.push((tag, Instant::now()));
                 volume.submit(tag, operation);
             }
-            None => self.completed.push(IoCompletion { tag, result: Err(DiskError::Fenced) }),
+            None => self.completed.push(DiskOpCompletion { tag, result: Err(DiskError::Fenced) }),
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         while let Poll::Ready(Some(insert)) = self.inserts.poll_recv(cx) {
             self.install(insert);
         }
@@ -210,7 +210,7 @@ impl Disk for QemuFacingDrive {
             && volume.poll(cx, done).is_ready()
         {
             let (now, mut stats) = (Instant::now(), self.shared.stats.lock());
-            let has_ended = |tag: IoTag| done[before..].iter().any(|ended| ended.tag == tag);
+            let has_ended = |tag: DiskOpTag| done[before..].iter().any(|ended| ended.tag == tag);
             for (_, since) in self.in_flight.extract_if(.., |(tag, _)| has_ended(*tag)) {
                 stats.requests += 1;
                 stats.total_latency += now - since;

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use pollux_disk::ReadSegment;
-use pollux_mirror::{Digest, HashAlgorithm};
+use pollux_mirror::{DiskRangeDigest, RangeDigestAlgorithm};
 
 /// Length of a digest of either kind.
 pub(crate) const DIGEST_BYTES: usize = 32;
@@ -13,7 +13,7 @@ pub(crate) const DIGEST_BYTES: usize = 32;
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The digest of data that was read.
-pub(crate) fn encode(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Vec<ReadSegment> {
+pub(crate) fn encode(hash: RangeDigestAlgorithm, pieces: &[ReadSegment]) -> Vec<ReadSegment> {
     let digest = match pieces {
         [ReadSegment::Zeroes(bytes)] => zero_digest(hash, *bytes),
         _ => hash_segments(hash, pieces),
@@ -22,26 +22,26 @@ pub(crate) fn encode(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Vec<ReadSeg
 }
 
 /// The digest of this many zeros. For powers of two, the usual lengths, it is cached.
-pub(crate) fn zero_digest(hash: HashAlgorithm, bytes: u32) -> Digest {
-    static CACHE: [[OnceLock<Digest>; u32::BITS as usize]; 2] = [const { [const { OnceLock::new() }; _] }; _];
+pub(crate) fn zero_digest(hash: RangeDigestAlgorithm, bytes: u32) -> DiskRangeDigest {
+    static CACHE: [[OnceLock<DiskRangeDigest>; u32::BITS as usize]; 2] = [const { [const { OnceLock::new() }; _] }; _];
     let compute = || hash_segments(hash, &[ReadSegment::Zeroes(bytes)]);
     if !bytes.is_power_of_two() {
         return compute();
     }
-    *CACHE[usize::from(hash == HashAlgorithm::Blake3)][bytes.ilog2() as usize].get_or_init(compute)
+    *CACHE[usize::from(hash == RangeDigestAlgorithm::Blake3)][bytes.ilog2() as usize].get_or_init(compute)
 }
 
-fn hash_segments(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Digest {
+fn hash_segments(hash: RangeDigestAlgorithm, pieces: &[ReadSegment]) -> DiskRangeDigest {
     match hash {
-        HashAlgorithm::Sha256 => {
+        RangeDigestAlgorithm::Sha256 => {
             let mut context = Context::new(&SHA256);
             feed(pieces, |bytes| context.update(bytes));
-            Digest(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
+            DiskRangeDigest(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
         }
-        HashAlgorithm::Blake3 => {
+        RangeDigestAlgorithm::Blake3 => {
             let mut hasher = blake3::Hasher::new();
             feed(pieces, |bytes| _ = hasher.update(bytes));
-            Digest(hasher.finalize().into())
+            DiskRangeDigest(hasher.finalize().into())
         }
     }
 }
@@ -60,9 +60,9 @@ fn feed(pieces: &[ReadSegment], mut take: impl FnMut(&[u8])) {
 }
 
 /// Reads a received digest; `None` if it is something else.
-pub(crate) fn decode(pieces: &[ReadSegment]) -> Option<Digest> {
+pub(crate) fn decode(pieces: &[ReadSegment]) -> Option<DiskRangeDigest> {
     let [ReadSegment::Data(data)] = pieces else { return None };
-    data[..].try_into().ok().map(Digest)
+    data[..].try_into().ok().map(DiskRangeDigest)
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     const USUAL_BYTES: u32 = 512 * 1024;
-    const BOTH: [HashAlgorithm; 2] = [HashAlgorithm::Sha256, HashAlgorithm::Blake3];
+    const BOTH: [RangeDigestAlgorithm; 2] = [RangeDigestAlgorithm::Sha256, RangeDigestAlgorithm::Blake3];
 
     #[test]
     fn digest_is_independent_of_holes() {
@@ -86,7 +86,10 @@ mod tests {
 
     #[test]
     fn digests_match_the_test_vectors() {
-        assert_eq!(BOTH.map(|hash| decode(&encode(hash, &[]))), [Some(Digest(EMPTY)), Some(Digest(EMPTY_BLAKE3))]);
+        assert_eq!(
+            BOTH.map(|hash| decode(&encode(hash, &[]))),
+            [Some(DiskRangeDigest(EMPTY)), Some(DiskRangeDigest(EMPTY_BLAKE3))]
+        );
     }
 
     #[test]

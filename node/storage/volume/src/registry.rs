@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll, tim
 
 use parking_lot::Mutex;
 use pollux_disk::{PointInTimeClone, Pool, ReplicaCreateError, ReplicaOpenError};
-use pollux_mirror::{ReplicaFailure, ReplicaOp, ReplicaOpTag};
+use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag};
 use pollux_wire::{
     id::{Generation, ReplicaId},
     rpc_error_codes::error_chain,
@@ -102,7 +102,7 @@ pub fn boot_id() -> io::Result<String> {
 
 /// A replica ran out of space, and its pool is still full.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}; the replica is waiting for free space", ReplicaFailure::NoSpace)]
+#[error("{}; the replica is waiting for free space", ReplicaOpError::NoSpace)]
 pub struct PoolFull;
 
 impl ReplicaPath {

@@ -8,8 +8,10 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Disk, DiskOp, DiskOpOutput, IoCompletion, IoEngineKind, IoTag as DiskTag, Pool, ReadSegment};
-use pollux_mirror::{ExtentSet, ReplicaFailure, ReplicaOp, WriteKind};
+use pollux_disk::{
+    BlockBackend, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag as DiskTag, IoEngineKind, Pool, ReadSegment,
+};
+use pollux_mirror::{ExtentSet, ReplicaOp, ReplicaOpError, WriteKind};
 use pollux_wire::id::{Incarnation, NodeId, Owner, VolumeId};
 
 use super::*;
@@ -25,17 +27,17 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Requests that the disk has not completed.
 #[derive(Debug, Default)]
-struct StalledIo {
+struct StalledDiskRequests {
     held: Vec<DiskTag>,
     ended: Vec<DiskTag>,
     waker: Option<Waker>,
 }
 
-type SharedStalledIo = Arc<Mutex<StalledIo>>;
+type SharedStalledIo = Arc<Mutex<StalledDiskRequests>>;
 
 struct StallingDisk(SharedStalledIo);
 
-impl Disk for StallingDisk {
+impl BlockBackend for StallingDisk {
     fn size(&self) -> u64 {
         SIZE
     }
@@ -48,11 +50,11 @@ impl Disk for StallingDisk {
         self.0.lock().held.push(tag);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         let mut stalled = self.0.lock();
         stalled.waker = Some(cx.waker().clone());
         let before = done.len();
-        done.extend(stalled.ended.drain(..).map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
+        done.extend(stalled.ended.drain(..).map(|tag| DiskOpCompletion { tag, result: Ok(DiskOpOutput::Done) }));
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }
 }
@@ -67,13 +69,13 @@ fn release(stalled: &SharedStalledIo) {
     }
 }
 
-struct RegistryFixture {
+struct ReplicaRegistryFixture {
     directory: tempfile::TempDir,
     location: ReplicaPath,
     registry: ReplicaRegistry,
 }
 
-impl RegistryFixture {
+impl ReplicaRegistryFixture {
     fn new(fault: Option<InjectedFencingDefect>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
@@ -141,8 +143,10 @@ async fn poll_until(
 }
 
 /// A session of generation 5, with one write that the disk has not completed.
-async fn with_pending_write(fault: Option<InjectedFencingDefect>) -> (RegistryFixture, SharedStalledIo, LocalReplica) {
-    let fixture = RegistryFixture::new(fault);
+async fn with_pending_write(
+    fault: Option<InjectedFencingDefect>,
+) -> (ReplicaRegistryFixture, SharedStalledIo, LocalReplica) {
+    let fixture = ReplicaRegistryFixture::new(fault);
     let stalled = fixture.open_stalled(None).await;
     let mut replica = fixture.open(&claim(1, 5)).await.unwrap();
     replica.submit(write(1));
@@ -175,7 +179,7 @@ impl ReplicaRegistry {
 }
 
 async fn check_stale_open(fault: Option<InjectedFencingDefect>) -> Result<(), String> {
-    let fixture = RegistryFixture::new(fault);
+    let fixture = ReplicaRegistryFixture::new(fault);
     let _newer = fixture.open(&claim(1, 6)).await.unwrap();
     match fixture.open(&claim(2, 5)).await {
         Err(Refusal::Fenced { seen: Generation(6), .. }) => Ok(()),
@@ -196,7 +200,7 @@ async fn check_stale_session(fault: Option<InjectedFencingDefect>) -> Result<(),
         done.len() == 2
     };
     let done = poll_until(&mut older, ended).await.map_err(|broken| broken.reason)?;
-    if !done.iter().all(|done| done.outcome == Err(ReplicaFailure::Fenced)) {
+    if !done.iter().all(|done| done.outcome == Err(ReplicaOpError::Fenced)) {
         return Err(format!("{done:?}"));
     }
     if opened.is_pending() {
@@ -283,7 +287,7 @@ async fn close_drains_io_and_releases_the_replica() {
 
 #[tokio::test]
 async fn generation_and_extent_are_logged_before_io() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(None).await;
     let mut replica = fixture.open(&claim(1, 5)).await.unwrap();
     assert_eq!(fixture.log().fence, Generation(5));
@@ -302,7 +306,7 @@ async fn generation_and_extent_are_logged_before_io() {
 
 #[tokio::test]
 async fn write_fails_when_the_log_has_no_space() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::options().write(true).open("/dev/full").unwrap())).await;
     assert_eq!(fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await, None);
     // The log has no space for the fence either.
@@ -315,13 +319,13 @@ async fn write_fails_when_the_log_has_no_space() {
     let mut replica = LocalReplica::new(slot);
     replica.submit(write(1));
     let done = poll_until(&mut replica, |done| done.len() == 1).await.unwrap();
-    assert_eq!(done, [ReplicaReply { tag: ReplicaOpTag(1), outcome: Err(ReplicaFailure::NoSpace) }]);
+    assert_eq!(done, [ReplicaReply { tag: ReplicaOpTag(1), outcome: Err(ReplicaOpError::NoSpace) }]);
     assert!(stalled.lock().held.is_empty());
 }
 
 #[tokio::test]
 async fn log_write_error_fails_the_replica_permanently() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::open("/dev/null").unwrap())).await;
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
     let Refusal::Unavailable { why, .. } = refused else { panic!("{refused}") };
@@ -341,7 +345,7 @@ async fn log_write_error_fails_the_replica_permanently() {
 
 #[tokio::test]
 async fn damaged_or_missing_log_is_reported() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     drop(fixture.open(&claim(1, 5)).await.unwrap());
     let path = fixture.directory.path().join("v/log");
     let intact = fs::read(&path).unwrap();
@@ -377,8 +381,8 @@ async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
     blocks_of(&with_half_an_epoch().await, &claim(2, 6), as_of).await
 }
 
-async fn with_half_an_epoch() -> RegistryFixture {
-    let fixture = RegistryFixture::new(None);
+async fn with_half_an_epoch() -> ReplicaRegistryFixture {
+    let fixture = ReplicaRegistryFixture::new(None);
     let mut owner = fixture.open(&claim(1, 5)).await.unwrap();
     let epoch = |ended| ReplicaOp::Epoch(Some(pollux_mirror::EpochBoundary { pair: 1, ended, safe: 0 }));
     request(&mut owner, WRITE, 0..8192, 1).await;
@@ -392,7 +396,7 @@ async fn with_half_an_epoch() -> RegistryFixture {
     fixture
 }
 
-async fn blocks_of(fixture: &RegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
+async fn blocks_of(fixture: &ReplicaRegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
     let opened = fixture.registry.open_at_epoch(claim, &fixture.location, as_of).await.unwrap();
     assert_eq!(opened.dirty_map.active(), &ExtentSet::covering(&(0..1)), "it may differ from others");
     let mut next = opened.client;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use pollux_disk::ReadSegment;
-use pollux_mirror::{ReplicaFailure, ReplicaOp, ReplicaOpTag};
+use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag};
 
 /// A request to a replica.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub struct ReplicaReply {
     pub tag: ReplicaOpTag,
     /// The result. [`ReplicaOp::Read`] returns pieces in order, without gaps, as long as the range; [`ReplicaOp::Digest`] returns
     /// one piece of 32 bytes; others return none.
-    pub outcome: Result<Vec<ReadSegment>, ReplicaFailure>,
+    pub outcome: Result<Vec<ReadSegment>, ReplicaOpError>,
 }
 
 /// No request will be answered any more. Those in flight may have been done, or may still be: the next session with the

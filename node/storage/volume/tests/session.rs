@@ -2,8 +2,10 @@
 
 use crate::fixture::*;
 use pollux_disk::ReadSegment;
-use pollux_mirror::{EXTENT_BYTES, ExtentSet, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag, WriteKind};
-use pollux_volume::{Refusal, RemoteReplica, RemoteReplicaError, ReplicaClient as _, ReplicaRequest};
+use pollux_mirror::{
+    EXTENT_BYTES, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag, WriteKind,
+};
+use pollux_volume::{Refusal, RemoteReplica, RemoteReplicaOpenError, ReplicaClient as _, ReplicaRequest};
 use pollux_wire::id::ReplicaId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,7 +47,7 @@ async fn every_operation_works_remotely() {
 
     let mut digests = Vec::new();
     for range in [0..4096, 4096..8192, 8192..16384, 0..16384, 16384..24576] {
-        digests.push(request(&mut client, none(ReplicaOp::Digest(HashAlgorithm::Blake3)), range).await.unwrap());
+        digests.push(request(&mut client, none(ReplicaOp::Digest(RangeDigestAlgorithm::Blake3)), range).await.unwrap());
     }
     assert_eq!(digests[0], digests[1], "a hole and zeros");
     assert!(digests[1..].windows(2).all(|pair| pair[0] != pair[1]), "{digests:?}");
@@ -73,9 +75,9 @@ async fn invalid_request_fails_without_ending_the_session() {
     let (a, b) = pair();
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
     let failed = request(&mut client, (ReplicaOp::Read, Vec::new()), SIZE..SIZE + 512).await.unwrap_err();
-    assert!(matches!(&failed, ReplicaFailure::Io(reason) if reason.contains("outside a replica")), "{failed}");
+    assert!(matches!(&failed, ReplicaOpError::Io(reason) if reason.contains("outside a replica")), "{failed}");
     let failed = request(&mut client, write(&pattern(512, 1), false), SIZE - 256..SIZE + 256).await.unwrap_err();
-    assert!(matches!(&failed, ReplicaFailure::Io(reason) if reason.contains("outside a replica")), "{failed}");
+    assert!(matches!(&failed, ReplicaOpError::Io(reason) if reason.contains("outside a replica")), "{failed}");
     assert_eq!(read(&mut client, 0..512).await, vec![0; 512]);
 }
 
@@ -113,13 +115,13 @@ async fn an_older_generation_is_refused_also_in_the_middle_of_its_session() {
 
     for _ in 0..2 {
         let fenced = request(&mut older, write(&pattern(4096, 3), false), 0..4096).await;
-        assert_eq!(fenced, Err(ReplicaFailure::Fenced));
+        assert_eq!(fenced, Err(ReplicaOpError::Fenced));
     }
-    assert_eq!(request(&mut older, (ReplicaOp::Flush, Vec::new()), 0..0).await, Err(ReplicaFailure::Fenced));
+    assert_eq!(request(&mut older, (ReplicaOp::Flush, Vec::new()), 0..0).await, Err(ReplicaOpError::Fenced));
     assert_eq!(read(&mut newer, 0..4096).await, pattern(4096, 2));
 
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap_err();
-    assert!(matches!(refused, RemoteReplicaError::Refused { refusal: Refusal::Fenced { .. }, .. }), "{refused}");
+    assert!(matches!(refused, RemoteReplicaOpenError::Refused { refusal: Refusal::Fenced { .. }, .. }), "{refused}");
     // The fence survives a daemon restart.
     drop(newer);
     b.service.registry.close().await;
@@ -141,7 +143,7 @@ async fn a_newer_session_of_the_same_owner_ends_the_older_one() {
 
     // An older request that was delayed.
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &before).await.unwrap_err();
-    assert!(matches!(refused, RemoteReplicaError::Refused { refusal: Refusal::Overtaken { .. }, .. }), "{refused}");
+    assert!(matches!(refused, RemoteReplicaOpenError::Refused { refusal: Refusal::Overtaken { .. }, .. }), "{refused}");
     let refused = b.service.registry.open(&claim(2, 5), &b.service.location).await.unwrap_err();
     assert!(matches!(refused, Refusal::NotTheOwner { .. }), "{refused}");
     assert_eq!(read(&mut newer, 0..512).await, vec![0; 512]);

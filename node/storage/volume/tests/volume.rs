@@ -13,8 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoEngineKind, IoTag, Pool, ReadSegment, perform, poll_idle};
-use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaFailure, ReplicaOp, VolumeTakeoverError};
+use pollux_disk::{
+    BlockBackend, DiskError, DiskOp, DiskOpOutput, DiskOpTag, IoEngineKind, Pool, ReadSegment, perform, poll_idle,
+};
+use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaOp, ReplicaOpError, VolumeTakeoverError};
 use pollux_volume::{
     ConnectedReplica, InSyncSet, InSyncSetChange, QemuFacingDrive, ReplicaClaim, ReplicaClient, ReplicaConnector,
     ReplicaPath, ReplicaRegistry, ReplicaReply, ReplicaSessionLost, Volume, VolumeHandle, VolumeHandover,
@@ -80,7 +82,7 @@ impl ReplicaClient for FaultyReplicaClient {
         }
         let is_write = matches!(request.op, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. });
         if is_write && self.fixture.full.borrow().contains(&self.id) {
-            self.refused.push(ReplicaReply { tag: request.tag, outcome: Err(ReplicaFailure::NoSpace) });
+            self.refused.push(ReplicaReply { tag: request.tag, outcome: Err(ReplicaOpError::NoSpace) });
         } else {
             self.client.submit(request);
         }
@@ -276,7 +278,7 @@ async fn read(volume: &mut Volume, offset: u64, bytes: u32) -> Vec<u8> {
 }
 
 /// Polls a disk until `task` completes.
-async fn poll_while<T>(disk: &mut impl Disk, task: impl Future<Output = T>) -> T {
+async fn poll_while<T>(disk: &mut impl BlockBackend, task: impl Future<Output = T>) -> T {
     tokio::select! {
         result = task => result,
         () = poll_idle(disk) => unreachable!(),
@@ -399,7 +401,7 @@ async fn acknowledged_writes_survive_unclean_stop() {
         write(&mut volume, number * 65_536, u8::try_from(number).unwrap(), 4096).await.unwrap();
     }
     // Unclean stop.
-    volume.submit(IoTag(1), DiskOp::Write { offset: 0, data: Bytes::from(vec![9; 4096]), durable: false });
+    volume.submit(DiskOpTag(1), DiskOp::Write { offset: 0, data: Bytes::from(vec![9; 4096]), durable: false });
     drop(volume);
 
     let (mut volume, _handle) = fixture.start().await;

@@ -54,7 +54,7 @@ const STREAM_BYTES: usize = 32 << 10;
 /// Compares the gate with plain TAPs. Needs root: it runs in its own network namespace.
 #[derive(Parser)]
 #[command(name = "pollux-bench-gate", version)]
-struct GateBenchCli {
+struct NicGateBenchCli {
     /// Boots per backend.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -63,7 +63,7 @@ struct GateBenchCli {
     seconds: u64,
     /// Only that case; may be given several times.
     #[arg(long = "case", value_parser = case)]
-    cases: Vec<TrafficCase>,
+    cases: Vec<NicTrafficCase>,
     /// Print a JSON array of rows instead of the table.
     #[arg(long)]
     json: bool,
@@ -77,7 +77,7 @@ struct GateBenchCli {
 
 /// The path from the guest's NIC to the bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NicBackend {
+enum BenchedNicBackend {
     /// Through the product's port.
     Gate,
     /// QEMU's own TAP, with its defaults.
@@ -86,7 +86,7 @@ enum NicBackend {
     TapPlain,
 }
 
-impl NicBackend {
+impl BenchedNicBackend {
     const ALL: [Self; 3] = [Self::Gate, Self::TapPlain, Self::Tap];
 
     fn name(self) -> &'static str {
@@ -100,7 +100,7 @@ impl NicBackend {
 
 /// The traffic of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct TrafficCase {
+struct NicTrafficCase {
     name: &'static str,
     stream: bool,
     outbound: bool,
@@ -108,20 +108,20 @@ struct TrafficCase {
     mtu: u32,
 }
 
-const CASES: [TrafficCase; 10] = [
-    TrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
-    TrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
-    TrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
-    TrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
-    TrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
-    TrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
-    TrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
-    TrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
-    TrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
-    TrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+const CASES: [NicTrafficCase; 10] = [
+    NicTrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
+    NicTrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
+    NicTrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
+    NicTrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
+    NicTrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
+    NicTrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
+    NicTrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
+    NicTrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
+    NicTrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+    NicTrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
 ];
 
-fn case(name: &str) -> Result<TrafficCase, String> {
+fn case(name: &str) -> Result<NicTrafficCase, String> {
     let found = CASES.into_iter().find(|case| case.name == name);
     found.ok_or_else(|| format!("unknown case {name}; use one of {}", CASES.map(|case| case.name).join(", ")))
 }
@@ -146,7 +146,7 @@ impl NicFrameThroughput {
 }
 
 fn main() -> Result<()> {
-    let cli = GateBenchCli::parse();
+    let cli = NicGateBenchCli::parse();
     let resolve = |path: PathBuf, todo: &str| {
         path.canonicalize().with_context(|| format!("there is no {}; {todo}", path.display()))
     };
@@ -161,18 +161,19 @@ fn main() -> Result<()> {
     ip(&["link", "set", "lo", "up"])?;
 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
-    let cases: Vec<TrafficCase> =
+    let cases: Vec<NicTrafficCase> =
         CASES.into_iter().filter(|case| cli.cases.is_empty() || cli.cases.contains(case)).collect();
     let mut flows = Vec::new();
     for run in 1..=cli.runs {
-        for (mtu, backend) in [MTU, LARGE_MTU].into_iter().flat_map(|mtu| NicBackend::ALL.map(|backend| (mtu, backend)))
+        for (mtu, backend) in
+            [MTU, LARGE_MTU].into_iter().flat_map(|mtu| BenchedNicBackend::ALL.map(|backend| (mtu, backend)))
         {
-            let cases: Vec<TrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
+            let cases: Vec<NicTrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
             if cases.is_empty() {
                 continue;
             }
             eprintln!("bench: run {run} of {}, {}, an MTU of {mtu}", cli.runs, backend.name());
-            let machine = GateBenchGuest::boot(backend, mtu, &cli, &kernel, &initrd, &runtime)?;
+            let machine = NicGateBenchGuest::boot(backend, mtu, &cli, &kernel, &initrd, &runtime)?;
             for case in cases {
                 let measure = if case.outbound { from_guest } else { to_guest };
                 let flow = measure(&machine, case, Duration::from_secs(cli.seconds))?;
@@ -199,16 +200,16 @@ fn main() -> Result<()> {
 }
 
 /// A booted guest on one NIC backend, killed on drop.
-struct GateBenchGuest {
+struct NicGateBenchGuest {
     qemu: Child,
     port: Option<NicFenceRenewer>,
 }
 
-impl GateBenchGuest {
+impl NicGateBenchGuest {
     fn boot(
-        backend: NicBackend,
+        backend: BenchedNicBackend,
         mtu: u32,
-        cli: &GateBenchCli,
+        cli: &NicGateBenchCli,
         kernel: &PathBuf,
         initrd: &PathBuf,
         runtime: &tokio::runtime::Runtime,
@@ -227,7 +228,7 @@ impl GateBenchGuest {
         ip(&["link", "set", BRIDGE, "mtu", &mtu.to_string()])?;
         let mut inherited = None;
         let port = match backend {
-            NicBackend::Gate => {
+            BenchedNicBackend::Gate => {
                 let _entered = runtime.enter();
                 let (ours, theirs) = runtime.block_on(QemuTapWire::open(true))?;
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
@@ -243,8 +244,8 @@ impl GateBenchGuest {
                 runtime.block_on(port.open_gate(Generation(1)))?;
                 Some(NicFenceRenewer::start(port))
             }
-            NicBackend::Tap | NicBackend::TapPlain => {
-                let header = if backend == NicBackend::Tap { "on" } else { "off" };
+            BenchedNicBackend::Tap | BenchedNicBackend::TapPlain => {
+                let header = if backend == BenchedNicBackend::Tap { "on" } else { "off" };
                 let options = format!("tap,id=net0,ifname={TAP},script=no,downscript=no,vhost=off,vnet_hdr={header}");
                 command.args(["-netdev", &options]);
                 None
@@ -253,7 +254,7 @@ impl GateBenchGuest {
         let qemu = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("cannot start QEMU")?;
         drop(inherited);
         let machine = Self { qemu, port };
-        if backend != NicBackend::Gate {
+        if backend != BenchedNicBackend::Gate {
             let deadline = Instant::now() + TIMEOUT;
             while ip(&["link", "set", TAP, "mtu", &mtu.to_string(), "master", BRIDGE, "up"]).is_err() {
                 ensure!(Instant::now() < deadline, "QEMU did not create a TAP");
@@ -297,7 +298,7 @@ impl Drop for NicFenceRenewer {
     }
 }
 
-impl Drop for GateBenchGuest {
+impl Drop for NicGateBenchGuest {
     fn drop(&mut self) {
         let _ = self.qemu.kill();
         let _ = self.qemu.wait();
@@ -310,7 +311,7 @@ impl Drop for GateBenchGuest {
     }
 }
 
-impl GateBenchGuest {
+impl NicGateBenchGuest {
     /// Processor time taken so far, in seconds.
     fn cpu(&self) -> Result<f64> {
         let ticks = |process: &str| -> Result<u64> {
@@ -326,7 +327,7 @@ impl GateBenchGuest {
 }
 
 /// The guest sends; the kernel counts what passes the TAP.
-fn from_guest(machine: &GateBenchGuest, case: TrafficCase, length: Duration) -> Result<NicFrameThroughput> {
+fn from_guest(machine: &NicGateBenchGuest, case: NicTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let received = Arc::new(AtomicU64::new(0));
     // Nobody reads it: what does not fit is dropped at little cost, after it was counted.
     let datagrams = UdpSocket::bind((HOST, 0))?;
@@ -359,7 +360,7 @@ fn from_guest(machine: &GateBenchGuest, case: TrafficCase, length: Duration) -> 
 }
 
 /// The host sends; the guest counts what its NIC received.
-fn to_guest(machine: &GateBenchGuest, case: TrafficCase, length: Duration) -> Result<NicFrameThroughput> {
+fn to_guest(machine: &NicGateBenchGuest, case: NicTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let to = SocketAddr::from((GUEST, DISCARD_PORT));
     let stop = CancellationFlag::default();
     let stopped = stop.clone();
@@ -439,8 +440,8 @@ fn ip(arguments: &[&str]) -> Result<()> {
 /// Extracts one metric from a measurement.
 type MetricFn = fn(&NicFrameThroughput) -> f64;
 
-fn rows(cases: &[TrafficCase], flows: &[(NicBackend, TrafficCase, NicFrameThroughput)]) -> Vec<BenchRow> {
-    let median = |backend, case: TrafficCase, metric: MetricFn| {
+fn rows(cases: &[NicTrafficCase], flows: &[(BenchedNicBackend, NicTrafficCase, NicFrameThroughput)]) -> Vec<BenchRow> {
+    let median = |backend, case: NicTrafficCase, metric: MetricFn| {
         let of = flows.iter().filter(|(by, what, _)| (*by, *what) == (backend, case));
         median(of.map(|(_, _, flow)| metric(flow)))
     };
@@ -456,8 +457,8 @@ fn rows(cases: &[TrafficCase], flows: &[(NicBackend, TrafficCase, NicFrameThroug
             if case.stream && name != "mb_per_s" {
                 continue;
             }
-            for peer in [NicBackend::TapPlain, NicBackend::Tap] {
-                let both = median(NicBackend::Gate, case, metric).zip(median(peer, case, metric));
+            for peer in [BenchedNicBackend::TapPlain, BenchedNicBackend::Tap] {
+                let both = median(BenchedNicBackend::Gate, case, metric).zip(median(peer, case, metric));
                 rows.extend(both.map(|(pollux, other)| BenchRow::new(case.name, name, pollux, other, peer.name())));
             }
         }

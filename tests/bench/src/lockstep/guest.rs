@@ -1,7 +1,7 @@
 //! The protected guest, with a disk replica on every node.
 
 use anyhow::Result;
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 
 use crate::{
     testbed::BenchTestbed,
@@ -38,7 +38,7 @@ impl<'a> LockstepBenchVm<'a> {
     }
 
     /// Enables lockstep through node `via`. Returns the primary and the secondary.
-    pub(crate) fn protect_via(&self, via: &LabHost) -> Result<(String, String)> {
+    pub(crate) fn protect_via(&self, via: &LabNamespaceHost) -> Result<(String, String)> {
         let vm = self.testbed.pollux_on(via, &["vm", "protect", NAME, "lockstep"])?;
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         Ok((text(&vm["node"]), text(&vm["secondary"]["node"])))

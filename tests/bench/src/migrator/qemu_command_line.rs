@@ -32,7 +32,7 @@ pub(crate) struct BenchQemuConfig<'a> {
     pub(crate) role: QemuMigrationRole,
     /// TLS credentials for migration, with the ID `tls`.
     pub(crate) credentials: Option<&'a Path>,
-    pub(crate) disk: Option<Disk<'a>>,
+    pub(crate) disk: Option<BenchQemuDisk<'a>>,
     /// Further options of the machine and of each virtio device, each with a comma before it.
     pub(crate) chipset: &'a str,
     pub(crate) virtio: &'a str,
@@ -47,7 +47,7 @@ impl BenchQemuConfig<'_> {
 
 /// A machine's disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Disk<'a> {
+pub(crate) enum BenchQemuDisk<'a> {
     /// A raw file, by the name [`DISK`].
     File(&'a Path),
     /// The socket of an NBD server.
@@ -97,16 +97,16 @@ pub(super) fn qemu_argv(
     let virtio_blk = format!("virtio-blk-pci,id=vd0,drive={DISK},addr=0x10,werror=stop,rerror=stop{virtio}");
     match disk {
         None => {}
-        Some(Disk::File(file)) => {
+        Some(BenchQemuDisk::File(file)) => {
             with("-blockdev", format!("driver=file,node-name=file0,filename={},discard=unmap", file.display()));
             with("-blockdev", format!("driver=raw,node-name={DISK},file=file0,discard=unmap"));
             with("-device", virtio_blk);
         }
-        Some(Disk::Nbd(socket)) => {
+        Some(BenchQemuDisk::Nbd(socket)) => {
             with("-blockdev", format!("driver=nbd,node-name={DISK},server.type=unix,server.path={}", socket.display()));
             with("-device", virtio_blk);
         }
-        Some(Disk::VhostUser(socket)) => {
+        Some(BenchQemuDisk::VhostUser(socket)) => {
             with("-chardev", format!("socket,id={DISK},path={}", socket.display()));
             // A vhost-user server can only be notified through an eventfd.
             let virtio = virtio.replace(",ioeventfd=off", "");

@@ -11,8 +11,8 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use pollux_bench::ChildGuard;
-use pollux_lab::LabHost;
-use pollux_qemu::Qmp;
+use pollux_lab::LabNamespaceHost;
+use pollux_qemu::QmpClient;
 use serde_json::{Value, json};
 use tokio_util::task::TaskTracker;
 
@@ -30,12 +30,12 @@ const STDERR_BYTES_MAX: usize = 2000;
 /// A running QEMU, killed on drop.
 pub(crate) struct StandaloneQemuProcess {
     _child: ChildGuard,
-    pub(crate) qmp: Qmp,
+    pub(crate) qmp: QmpClient,
     error_log: PathBuf,
 }
 
 /// Gives a node a TAP on the guests' bridge.
-pub(crate) fn create_tap(host: &LabHost) -> Result<()> {
+pub(crate) fn create_tap(host: &LabNamespaceHost) -> Result<()> {
     for line in [
         "ip tuntap add bench0 mode tap vnet_hdr",
         "ip link set bench0 addrgenmode none",
@@ -48,7 +48,7 @@ pub(crate) fn create_tap(host: &LabHost) -> Result<()> {
 }
 
 /// Deletes the TAP.
-pub(crate) fn delete_tap(host: &LabHost) -> Result<()> {
+pub(crate) fn delete_tap(host: &LabNamespaceHost) -> Result<()> {
     BenchTestbed::run_on(host, &["ip", "link", "delete", TAP]).map(drop)
 }
 
@@ -71,7 +71,7 @@ impl StandaloneQemuProcess {
         let mut child = ChildGuard(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn()?);
         let connected = connect(&mut child.0, &socket).and_then(|socket| {
             testbed.runtime.block_on(async {
-                let qmp = Qmp::connect(socket, &TaskTracker::new()).await?;
+                let qmp = QmpClient::connect(socket, &TaskTracker::new()).await?;
                 for (what, arguments) in setup {
                     qmp.execute(what, arguments, QMP_TIMEOUT).await?;
                 }

@@ -13,7 +13,7 @@ use pollux_api::{
 use pollux_state::{
     id::{MacAddr, VolumeId},
     limits::NIC_MTU_DEFAULT,
-    vm::{Disk, GuestWatchdogAction, Nic, VmPlacementPriority, VmSpec},
+    vm::{AttachedDisk, GuestWatchdogAction, Nic, VmPlacementPriority, VmSpec},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -56,7 +56,7 @@ fn check_create_vm(request: CreateVm) {
         machine: request.machine,
         cpu: request.cpu,
         autostart: request.autostart,
-        disks: (1..).zip(&request.volumes).map(|(id, _)| Disk::data(VolumeId(id))).collect(),
+        disks: (1..).zip(&request.volumes).map(|(id, _)| AttachedDisk::data(VolumeId(id))).collect(),
         guest_agent: true,
         ports: None,
         uuid: None,

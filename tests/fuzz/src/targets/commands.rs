@@ -14,7 +14,10 @@ use pollux_state::{
     limits::NIC_MTU_DEFAULT,
     node::HostInfo,
     operation::{MigrationOptions, MigrationReport, OperationKind, VolumeMigratingWithVm},
-    vm::{DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, Nic, StopCause, VmPlacementPriority, VmSpec},
+    vm::{
+        AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, Nic, VmPlacementPriority, VmSpec,
+        VmStopCause,
+    },
 };
 use pollux_wire::{
     cbor_record::{decode, encode},
@@ -201,23 +204,23 @@ fn text(input: &mut Unstructured<'_>) -> Result<String> {
     Ok(input.arbitrary::<&str>()?.to_owned())
 }
 
-fn cause(input: &mut Unstructured<'_>) -> Result<StopCause> {
+fn cause(input: &mut Unstructured<'_>) -> Result<VmStopCause> {
     Ok(match input.int_in_range(0..=6_u8)? {
-        0 => StopCause::New,
-        1 => StopCause::GuestPowerOff,
-        2 => StopCause::Operator,
-        3 => StopCause::DaemonEnded,
-        4 => StopCause::QemuEnded(text(input)?),
-        5 => StopCause::StartFailed(text(input)?),
-        _ => StopCause::HostLost(text(input)?),
+        0 => VmStopCause::New,
+        1 => VmStopCause::GuestPowerOff,
+        2 => VmStopCause::Operator,
+        3 => VmStopCause::DaemonEnded,
+        4 => VmStopCause::QemuEnded(text(input)?),
+        5 => VmStopCause::StartFailed(text(input)?),
+        _ => VmStopCause::HostLost(text(input)?),
     })
 }
 
-fn desired(input: &mut Unstructured<'_>) -> Result<DesiredState> {
+fn desired(input: &mut Unstructured<'_>) -> Result<DesiredVmState> {
     Ok(match input.int_in_range(0..=3_u8)? {
-        0 => DesiredState::Stopped { force: false },
-        1 => DesiredState::Stopped { force: true },
-        _ => DesiredState::Running,
+        0 => DesiredVmState::Stopped { force: false },
+        1 => DesiredVmState::Stopped { force: true },
+        _ => DesiredVmState::Running,
     })
 }
 
@@ -272,7 +275,7 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         spec.nics.push(Nic::new(mac, "br0".into(), NIC_MTU_DEFAULT));
     }
     if input.ratio(1, 2)? {
-        spec.disks.push(Disk::data(VolumeId(input.int_in_range(1..=3)?)));
+        spec.disks.push(AttachedDisk::data(VolumeId(input.int_in_range(1..=3)?)));
     }
     match input.int_in_range(0..=15_u8)? {
         0 => spec.name = text(input)?,

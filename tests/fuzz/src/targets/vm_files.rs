@@ -2,17 +2,17 @@
 
 use std::str;
 
-use pollux_api::{size::memory_mib, vm_file::VmFile};
+use pollux_api::{size::memory_mib, vm_file::VmSpecFile};
 
 pub(crate) fn run(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Ok(mib) = memory_mib(text) {
         assert_eq!(memory_mib(&format!("{mib}MiB")), Ok(mib));
     }
-    match VmFile::parse(text) {
+    match VmSpecFile::parse(text) {
         Ok(file) => {
             if let Some(mib) = file.memory {
-                let again = VmFile::parse(&format!("memory = \"{mib}M\"")).expect("an amount of memory");
+                let again = VmSpecFile::parse(&format!("memory = \"{mib}M\"")).expect("an amount of memory");
                 assert_eq!(again.memory, Some(mib));
             }
         }

@@ -10,7 +10,7 @@ use std::{fs, path::Path, time::Duration};
 
 use pollux_chaos::{
     judge::record,
-    lab::guests,
+    lab::guest_definitions,
     scenario::scenario_file::{FaultRandomizer, FaultTarget, ScenarioFaultEntry, ScenarioFile},
 };
 use pollux_raft::InjectedRaftLogFault;
@@ -22,11 +22,11 @@ use pollux_state::{
 };
 
 use super::{
-    fault_injector::{FaultInjector, SHUTDOWN_TIMEOUT},
+    fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
     fault_kinds::SimFault,
     leader_task_adapter::migrate_command,
-    migrating_user::{SimUser, VMS},
-    node_join_remove::SimOperator,
+    migrating_user::{SimMigratingUser, VMS},
+    node_join_remove::SimMembershipOperator,
     world::{NODES, SimCluster},
 };
 
@@ -87,8 +87,8 @@ impl SimChaosScenario {
         seed: u64,
         time: Duration,
         world: &mut SimCluster<'_>,
-        user: &mut SimUser,
-        faults: &mut FaultInjector,
+        user: &mut SimMigratingUser,
+        faults: &mut ClusterSimFaultInjector,
     ) -> Result<(), String> {
         // Nothing fails but what the file says.
         world.recorder.end_faults();
@@ -118,11 +118,11 @@ impl SimChaosScenario {
         number: usize,
         entry: &ScenarioFaultEntry,
         world: &mut SimCluster<'_>,
-        user: &mut SimUser,
-        faults: &mut FaultInjector,
+        user: &mut SimMigratingUser,
+        faults: &mut ClusterSimFaultInjector,
     ) -> Result<(), String> {
         let text = entry.text();
-        let (mut operator, timeout) = (SimOperator::idle(), self.converge_timeout());
+        let (mut operator, timeout) = (SimMembershipOperator::idle(), self.converge_timeout());
         world.converge(user, &mut operator, timeout)?;
         world.recorder.clear_disruptions();
         let begin = world.now() + entry.after.unwrap_or_default();
@@ -254,10 +254,10 @@ fn resolve_fault(
     Ok((fault, duration))
 }
 
-fn lab_protection(protection: Protection) -> guests::LabGuestProtection {
+fn lab_protection(protection: Protection) -> guest_definitions::LabGuestProtection {
     match protection {
-        Protection::None => guests::LabGuestProtection::None,
-        Protection::Restart => guests::LabGuestProtection::Restart,
-        Protection::Lockstep => guests::LabGuestProtection::Lockstep,
+        Protection::None => guest_definitions::LabGuestProtection::None,
+        Protection::Restart => guest_definitions::LabGuestProtection::Restart,
+        Protection::Lockstep => guest_definitions::LabGuestProtection::Lockstep,
     }
 }

@@ -7,8 +7,8 @@ use pollux_state::vm::{Protection, Vm, VmOwnershipPhase};
 
 use super::{
     host::{SimDaemonIncarnation, SimHost},
-    migrating_user::SimUser,
-    node_join_remove::SimOperator,
+    migrating_user::SimMigratingUser,
+    node_join_remove::SimMembershipOperator,
     world::SimCluster,
 };
 
@@ -25,8 +25,8 @@ impl SimCluster<'_> {
     /// Runs until the cluster converges or times out. Returns the time taken in milliseconds.
     pub(super) fn converge(
         &mut self,
-        user: &mut SimUser,
-        operator: &mut SimOperator,
+        user: &mut SimMigratingUser,
+        operator: &mut SimMembershipOperator,
         timeout: Duration,
     ) -> Result<u64, String> {
         let began = self.now();
@@ -57,7 +57,7 @@ impl SimCluster<'_> {
     }
 
     /// Why the cluster has not converged, if it has not.
-    fn unconverged(&self, user: &SimUser) -> Option<String> {
+    fn unconverged(&self, user: &SimMigratingUser) -> Option<String> {
         let newest = self.recorder.newest();
         for (id, applied) in &user.acknowledged {
             if newest.state.outcomes.get(id) != Some(applied) {

@@ -28,7 +28,7 @@ use super::{
     ClusterSimNegativeControl,
     host::{SimDaemonHandle, SimDaemonIncarnation, SimHost},
     leader_task_adapter::SimLeaderTaskAdapter,
-    machine::SimMachineLauncher,
+    machine::SimQemuLauncher,
     peer_service::SimPeerService,
     raft_log_adapter::SimRaftLogAdapter,
     storage::SimDaemonStorage,
@@ -171,7 +171,7 @@ async fn serve(
     let boot = format!("boot-{}", host.boots.load(Ordering::Relaxed));
     let vm_tasks = TaskTracker::new();
     let storage = Arc::new(SimDaemonStorage::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits()));
-    let machines = Arc::new(SimMachineLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
+    let machines = Arc::new(SimQemuLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
     let vms = VmActorRegistry::start(VmActorSharedContext {
         me,
         host: machines.clone(),

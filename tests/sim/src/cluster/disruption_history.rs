@@ -9,7 +9,7 @@ use pollux_state::{
 
 /// The effect of a fault on nodes, as the rules see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Disruption {
+pub(super) enum SimDisruptionKind {
     /// The daemon or its host dies. `was_leader`: it led the cluster.
     Crash { was_leader: bool },
     /// The daemon restarts gracefully.
@@ -23,20 +23,20 @@ pub(super) enum Disruption {
 }
 
 #[derive(Debug)]
-struct DisruptionRecord {
-    kind: Disruption,
+struct SimDisruptionRecord {
+    kind: SimDisruptionKind,
     nodes: Vec<NodeId>,
     ended: Option<Duration>,
 }
 
 /// All disruptions, by index.
 #[derive(Debug, Default)]
-pub(super) struct DisruptionHistory(Vec<DisruptionRecord>);
+pub(super) struct SimDisruptionHistory(Vec<SimDisruptionRecord>);
 
-impl DisruptionHistory {
+impl SimDisruptionHistory {
     /// Returns the index with which to end it.
-    pub(super) fn begin(&mut self, kind: Disruption, nodes: Vec<NodeId>) -> usize {
-        self.0.push(DisruptionRecord { kind, nodes, ended: None });
+    pub(super) fn begin(&mut self, kind: SimDisruptionKind, nodes: Vec<NodeId>) -> usize {
+        self.0.push(SimDisruptionRecord { kind, nodes, ended: None });
         self.0.len() - 1
     }
 
@@ -46,7 +46,7 @@ impl DisruptionHistory {
         }
     }
 
-    fn since(&self, since: Duration) -> impl Iterator<Item = &DisruptionRecord> {
+    fn since(&self, since: Duration) -> impl Iterator<Item = &SimDisruptionRecord> {
         self.0.iter().filter(move |record| record.ended.is_none_or(|at| at >= since))
     }
 
@@ -57,13 +57,14 @@ impl DisruptionHistory {
 
     /// True if a host is down or cut off.
     pub(super) fn any_host_unreachable(&self) -> bool {
-        let is_away = |kind| matches!(kind, Disruption::Crash { .. } | Disruption::Partition);
+        let is_away = |kind| matches!(kind, SimDisruptionKind::Crash { .. } | SimDisruptionKind::Partition);
         self.0.iter().any(|record| record.ended.is_none() && is_away(record.kind))
     }
 
     /// The only disruption relevant to a VM that was active at or after `since`; `None` if there were several or none.
-    pub(super) fn single(&self, vm: VmId, since: Duration) -> Option<(Disruption, &[NodeId])> {
-        let mut all = self.since(since).filter(|it| !matches!(it.kind, Disruption::VmFailure(other) if other != vm));
+    pub(super) fn single(&self, vm: VmId, since: Duration) -> Option<(SimDisruptionKind, &[NodeId])> {
+        let mut all =
+            self.since(since).filter(|it| !matches!(it.kind, SimDisruptionKind::VmFailure(other) if other != vm));
         let only = all.next().filter(|_| all.next().is_none())?;
         Some((only.kind, &only.nodes))
     }
@@ -72,22 +73,25 @@ impl DisruptionHistory {
     pub(super) fn explains_reboot(&self, vm: VmId, nodes: &[NodeId], protected: bool, last_seen: Duration) -> bool {
         // The guests of an isolated host keep sending until their lease expires.
         let cut_off = last_seen.saturating_sub(Duration::from_millis(LEASE_MS));
-        let there = |record: &&DisruptionRecord| record.nodes.iter().any(|node| nodes.contains(node));
-        let ends = |record: &DisruptionRecord| matches!(record.kind, Disruption::Crash { .. } | Disruption::Restart);
-        self.since(last_seen).any(|record| record.kind == Disruption::VmFailure(vm))
+        let there = |record: &&SimDisruptionRecord| record.nodes.iter().any(|node| nodes.contains(node));
+        let ends = |record: &SimDisruptionRecord| {
+            matches!(record.kind, SimDisruptionKind::Crash { .. } | SimDisruptionKind::Restart)
+        };
+        self.since(last_seen).any(|record| record.kind == SimDisruptionKind::VmFailure(vm))
             || self.since(last_seen).filter(there).any(ends)
-            || (protected && self.since(cut_off).filter(there).any(|record| record.kind == Disruption::Partition))
+            || (protected
+                && self.since(cut_off).filter(there).any(|record| record.kind == SimDisruptionKind::Partition))
     }
 
     /// True if `node` may have been unreachable since then. Log and machine faults do not count.
     pub(super) fn was_unreachable(&self, node: NodeId, since: Duration) -> bool {
-        let is_reachable = |kind| matches!(kind, Disruption::LogFault | Disruption::VmFailure(_));
+        let is_reachable = |kind| matches!(kind, SimDisruptionKind::LogFault | SimDisruptionKind::VmFailure(_));
         self.since(since).any(|record| record.nodes.contains(&node) && !is_reachable(record.kind))
     }
 
     /// The latest active disruption of `node`.
-    pub(super) fn current(&self, node: NodeId) -> Option<Disruption> {
-        let is_active = |record: &&DisruptionRecord| record.nodes.contains(&node) && record.ended.is_none();
+    pub(super) fn current(&self, node: NodeId) -> Option<SimDisruptionKind> {
+        let is_active = |record: &&SimDisruptionRecord| record.nodes.contains(&node) && record.ended.is_none();
         self.0.iter().rev().find(is_active).map(|record| record.kind)
     }
 }

@@ -16,7 +16,7 @@ use super::{
     ClusterSimMilestone, ClusterSimNegativeControl,
     fault_kinds::{ClusterSimFaultKind, SimFault},
     host::SimHost,
-    recorder::SafetyRecorder,
+    safety_recorder::SafetyRecorder,
     world::{LATENCY_MIN, SimCluster},
 };
 use crate::{FaultCounts as Counted, SeededSimRng};
@@ -37,7 +37,7 @@ struct ActiveSimFault {
     disruption: Option<usize>,
 }
 
-pub(super) struct FaultInjector {
+pub(super) struct ClusterSimFaultInjector {
     rng: SeededSimRng,
     /// Normal maximum latency.
     latency: Duration,
@@ -47,7 +47,7 @@ pub(super) struct FaultInjector {
     pub(super) crashes: u64,
 }
 
-impl FaultInjector {
+impl ClusterSimFaultInjector {
     pub(super) fn new(rng: SeededSimRng, latency: Duration, recorder: Arc<SafetyRecorder>) -> Self {
         Self { rng, latency, active: Vec::new(), recorder, injected: Counted::default(), crashes: 0 }
     }

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use pollux_raft::InjectedRaftLogFault;
 use pollux_state::id::VmId;
 
-use super::disruption_history::Disruption;
+use super::disruption_history::SimDisruptionKind;
 
 /// The kinds of faults, as they are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -134,12 +134,14 @@ impl SimFault {
 
     /// The fault's effect as the rules see it; `None` if no guarantee may depend on it. `leads` reports whether a dying
     /// node is the leader.
-    pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<Disruption> {
+    pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<SimDisruptionKind> {
         Some(match self {
-            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => Disruption::Crash { was_leader: leads(node) },
-            Self::Restart(_) => Disruption::Restart,
-            Self::KillVm(vm, _) => Disruption::VmFailure(vm),
-            Self::LogDisk(..) => Disruption::LogFault,
+            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => {
+                SimDisruptionKind::Crash { was_leader: leads(node) }
+            }
+            Self::Restart(_) => SimDisruptionKind::Restart,
+            Self::KillVm(vm, _) => SimDisruptionKind::VmFailure(vm),
+            Self::LogDisk(..) => SimDisruptionKind::LogFault,
             Self::PoolDisk(..) | Self::Clock(..) => return None,
             Self::Cut(..)
             | Self::CutOneWay(..)
@@ -148,7 +150,7 @@ impl SimFault {
             | Self::Isolate(_)
             | Self::SlowNode(_)
             | Self::PacketLoss(_)
-            | Self::Freeze(_) => Disruption::Partition,
+            | Self::Freeze(_) => SimDisruptionKind::Partition,
         })
     }
 }

@@ -11,7 +11,7 @@ use pollux_memory::PageSet;
 use pollux_replication::{GuestOperationError, PagedMemory};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::recorder::SafetyRecorder;
+use super::safety_recorder::SafetyRecorder;
 use crate::SeededSimRng;
 
 /// Pages of a guest.

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pollux_agent::VmActorRegistry;
 use pollux_link::NodeTlsIdentity;
 use pollux_raft::{
-    Consensus, InjectedRaftLogFault, LogRetention, LostLogEntries, ProposeError, RaftRole, SimulatedLogDisk,
+    Consensus, InjectedRaftLogFault, LostLogEntries, ProposeError, RaftLogRetention, RaftRole, SimulatedLogDisk,
 };
 use pollux_state::{
     AppliedEntry, Proposal, UnixMs,
@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClusterSimNegativeControl, kept_guests::SimKeptGuests, machine::SimMachineLauncher, recorder::SafetyRecorder,
+    ClusterSimNegativeControl, kept_guests::SimKeptGuests, machine::SimQemuLauncher, safety_recorder::SafetyRecorder,
 };
 
 /// The beginning of a run by the clocks of its hosts.
@@ -44,7 +44,7 @@ pub(super) struct SimHost {
     pub(super) recorder: Arc<SafetyRecorder>,
     /// The cluster's first entry, on the bootstrap node.
     pub(super) first_entry: Option<Proposal>,
-    pub(super) retention: LogRetention,
+    pub(super) retention: RaftLogRetention,
     pub(super) marker_dir: PathBuf,
     pub(super) seed: u64,
     /// Number of starts of the daemon.
@@ -88,7 +88,7 @@ pub(super) struct SimDaemonHandle {
 pub(super) struct SimDaemonIncarnation {
     pub(super) me: Owner,
     pub(super) vms: VmActorRegistry,
-    pub(super) machines: Arc<SimMachineLauncher>,
+    pub(super) machines: Arc<SimQemuLauncher>,
 }
 
 impl SimHost {
@@ -110,7 +110,7 @@ impl SimHost {
             disk: Mutex::default(),
             recorder,
             first_entry: None,
-            retention: LogRetention::default(),
+            retention: RaftLogRetention::default(),
             marker_dir: marker_dir.join(name),
             seed,
             daemon_starts: AtomicU64::new(0),

@@ -15,7 +15,7 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::Node,
     operation::MigrationOptions,
-    placement::Scheduler,
+    placement::VmScheduler,
     vm::{Vm, VmSpec},
 };
 use pollux_wire::{rpc_error_codes::BoxError, rpc_method_numbers::FORWARD};
@@ -114,7 +114,7 @@ impl LeaderContext for SimLeaderTaskAdapter {
         &'a self,
         _: &'a ClusterState,
         _: &'a NodeHealthMap,
-        scheduler: &'a Scheduler<'_>,
+        scheduler: &'a VmScheduler<'_>,
         vm: &'a Vm,
         from: NodeId,
     ) -> BoxFuture<'a, Result<NodeId, BoxError>> {

@@ -1,6 +1,6 @@
 //! Model machines that the VM actors drive instead of QEMU, through the real traits.
 //!
-//! [`SimMachineLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
+//! [`SimQemuLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
 //! halted. As with QEMU, every command takes some time and can therefore race with others.
 
 mod retained_memory;
@@ -42,7 +42,7 @@ use super::{
     host::SimHost,
     kept_guests::SimKeptGuest,
     nic::{SimGuestPacket, SimNic},
-    recorder::SafetyRecorder,
+    safety_recorder::SafetyRecorder,
     storage::SimDaemonStorage,
 };
 use crate::SeededSimRng;
@@ -60,17 +60,17 @@ const FAILING_PERMILLE: u64 = 30;
 
 /// Creates the machines of one daemon incarnation.
 #[derive(Clone)]
-pub(super) struct SimMachineLauncher {
+pub(super) struct SimQemuLauncher {
     me: Owner,
     host: Arc<SimHost>,
     storage: Arc<SimDaemonStorage>,
     tasks: TaskTracker,
     rng: Arc<Mutex<SeededSimRng>>,
     /// The last machine of each VM.
-    latest: Arc<Mutex<BTreeMap<VmId, Weak<SimMachine>>>>,
+    latest: Arc<Mutex<BTreeMap<VmId, Weak<SimQemu>>>>,
 }
 
-impl SimMachineLauncher {
+impl SimQemuLauncher {
     pub(super) fn new(me: Owner, storage: Arc<SimDaemonStorage>, tasks: TaskTracker, seed: u64) -> Self {
         let rng = Arc::new(Mutex::new(SeededSimRng::new(seed)));
         Self { me, host: storage.host.clone(), storage, tasks, rng, latest: Arc::default() }
@@ -113,7 +113,7 @@ impl SimMachineLauncher {
             return Err(GuestOperationError("there is no kept guest".into()));
         }
         let disk = order.spec.disks.first();
-        let machine = Arc::new(SimMachine {
+        let machine = Arc::new(SimQemu {
             vm: order.vm,
             me: self.me,
             host: self.host.clone(),
@@ -141,7 +141,7 @@ impl SimMachineLauncher {
 }
 
 #[async_trait]
-impl GuestLauncher for SimMachineLauncher {
+impl GuestLauncher for SimQemuLauncher {
     async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let store = &self.host.recorder.retained;
         let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestInitialState::RetainedMemory);
@@ -166,7 +166,7 @@ impl GuestLauncher for SimMachineLauncher {
     }
 }
 
-struct SimMachine {
+struct SimQemu {
     vm: VmId,
     me: Owner,
     host: Arc<SimHost>,
@@ -180,7 +180,7 @@ struct SimMachine {
     readers: Mutex<DirtyPageReaders>,
     traces: Mutex<FormerPairDirtyPages>,
     /// Creates its replacement.
-    launcher: SimMachineLauncher,
+    launcher: SimQemuLauncher,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
     secondaries: AtomicU64,
     last_released: AtomicU64,
@@ -188,7 +188,7 @@ struct SimMachine {
     exited: CancellationToken,
 }
 
-async fn tick_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
+async fn tick_loop(machine: Arc<SimQemu>, mut rng: SeededSimRng) {
     loop {
         sleep(rng.duration(TICK_MS)).await;
         if !machine.run_control.is_running() {
@@ -203,7 +203,7 @@ async fn tick_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     }
 }
 
-async fn write_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
+async fn write_loop(machine: Arc<SimQemu>, mut rng: SeededSimRng) {
     let Some(drive) = &machine.drive else { return };
     loop {
         sleep(rng.duration(WRITE_MS)).await;
@@ -213,7 +213,7 @@ async fn write_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     }
 }
 
-impl SimMachine {
+impl SimQemu {
     async fn delay(&self, bounds: (u64, u64)) {
         let time = self.rng.lock().duration(bounds);
         sleep(time).await;
@@ -232,7 +232,7 @@ impl SimMachine {
 }
 
 #[async_trait]
-impl Guest for SimMachine {
+impl Guest for SimQemu {
     async fn resume(&self, generation: Generation) -> Result<(), GuestResumeError> {
         let not_resumed = |reason: String| Err(GuestResumeError::StillPaused(GuestOperationError(reason)));
         let _alone = self.run_control.begin_resume().await;

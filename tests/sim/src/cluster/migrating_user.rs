@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use pollux_state::{
     AppliedEntry, Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId, VolumeId},
-    vm::{DesiredState, Disk, DiskRole, LockstepPolicy, Protection, VmOwnershipPhase, VmSpec},
+    vm::{AttachedDisk, DesiredVmState, DiskRole, LockstepPolicy, Protection, VmOwnershipPhase, VmSpec},
 };
 
-use super::{host::SimHost, leader_task_adapter::migrate_command, recorder::SafetyRecorder};
+use super::{host::SimHost, leader_task_adapter::migrate_command, safety_recorder::SafetyRecorder};
 use crate::{SeededSimRng, small_vm};
 
 /// Number of times, at most, that a proposal whose outcome is unknown is made again.
@@ -23,7 +23,7 @@ const ACTION_INTERVAL_MS: (u64, u64) = (100, 1_000);
 pub(super) const VMS: [(&str, Protection); 3] =
     [("c-none1", Protection::None), ("c-restart1", Protection::Restart), ("c-lockstep", Protection::Lockstep)];
 
-pub(super) struct SimUser {
+pub(super) struct SimMigratingUser {
     rng: SeededSimRng,
     next: Duration,
     /// Proposals without an answer, with the number of tries.
@@ -33,7 +33,7 @@ pub(super) struct SimUser {
     recorder: Arc<SafetyRecorder>,
 }
 
-impl SimUser {
+impl SimMigratingUser {
     pub(super) fn new(rng: SeededSimRng, recorder: Arc<SafetyRecorder>) -> Self {
         Self { rng, next: Duration::ZERO, pending: BTreeMap::new(), acknowledged: BTreeMap::new(), recorder }
     }
@@ -117,8 +117,8 @@ fn migration_percent(protection: Protection) -> u64 {
 
 /// The command that creates a VM.
 pub(super) fn create(name: &str, home: NodeId, volume: Option<VolumeId>) -> Command {
-    let disks = volume.into_iter().map(|volume| Disk { volume, role: DiskRole::Data }).collect();
-    Command::CreateVm { spec: VmSpec { disks, ..small_vm(name) }, home, desired: DesiredState::Running }
+    let disks = volume.into_iter().map(|volume| AttachedDisk { volume, role: DiskRole::Data }).collect();
+    Command::CreateVm { spec: VmSpec { disks, ..small_vm(name) }, home, desired: DesiredVmState::Running }
 }
 
 /// The command that sets its protection.

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_net::{FrameGateVerdict, GateOpenError, NicGenerationGate, OutputHoldBuffer};
+use pollux_net::{FrameGateOpenError, FrameGateVerdict, NicGenerationGate, OutputHoldBuffer};
 use pollux_state::id::{Generation, Owner, VmId};
 use tokio::sync::watch;
 
@@ -14,7 +14,7 @@ use super::{
     ClusterSimNegativeControl,
     guest::read_u64,
     nic_fence::SimKernelNicFence,
-    recorder::{ObservedGuestFrame, SafetyRecorder},
+    safety_recorder::{ObservedGuestFrame, SafetyRecorder},
 };
 
 /// Size of an encoded guest packet.
@@ -99,14 +99,14 @@ impl SimNic {
     }
 
     /// The guest is about to run under `generation`, which is committed.
-    pub(super) fn open(&mut self, generation: Generation) -> Result<(), GateOpenError> {
+    pub(super) fn open(&mut self, generation: Generation) -> Result<(), FrameGateOpenError> {
         self.gate.open(generation)?;
         self.runs_under = generation;
         Ok(())
     }
 
     /// Continues under `generation`. From now on each fence grant lasts for `time`.
-    pub(super) fn advance(&mut self, generation: Generation, time: Duration) -> Result<(), GateOpenError> {
+    pub(super) fn advance(&mut self, generation: Generation, time: Duration) -> Result<(), FrameGateOpenError> {
         self.open(generation)?;
         self.fence.reset(time);
         Ok(())

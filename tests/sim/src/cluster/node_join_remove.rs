@@ -13,7 +13,7 @@ use pollux_state::{
     node::{DrainSpec, Node},
 };
 
-use super::{ClusterSimMilestone, host::SimHost, migrating_user::SimUser, world::SimCluster};
+use super::{ClusterSimMilestone, host::SimHost, migrating_user::SimMigratingUser, world::SimCluster};
 use crate::SeededSimRng;
 
 /// Delay between bootstrap and the first step.
@@ -23,7 +23,7 @@ const STEP_MS: (u64, u64) = (300, 900);
 /// Time for a host to leave once faults are over.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) struct SimOperator {
+pub(super) struct SimMembershipOperator {
     rng: SeededSimRng,
     next: Duration,
     /// The host that joins, until it has.
@@ -34,7 +34,7 @@ pub(super) struct SimOperator {
     faults_ended: Option<Duration>,
 }
 
-impl SimOperator {
+impl SimMembershipOperator {
     pub(super) fn new(
         mut rng: SeededSimRng,
         now: Duration,
@@ -61,7 +61,7 @@ impl SimOperator {
     }
 
     /// Takes the next step, when it is time.
-    pub(super) fn tick(&mut self, world: &mut SimCluster<'_>, user: &mut SimUser) {
+    pub(super) fn tick(&mut self, world: &mut SimCluster<'_>, user: &mut SimMigratingUser) {
         let now = world.now();
         if self.is_done() || now < self.next {
             return;

@@ -5,7 +5,8 @@ use std::{net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, JoinReply, JoinRequest, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, PeerRequestHandler, RecvStream, RpcErrorReply, SendStream, TrafficClass,
+    VerifiedPeer,
 };
 use pollux_state::id::NodeId;
 use pollux_wire::{
@@ -20,7 +21,7 @@ use super::{ClusterSimNegativeControl, host::SimHost, replicas::SimReplicaWrite,
 /// The service of one incarnation. It looks the daemon up on its host, where a crash removes it.
 pub(super) struct SimPeerService(pub(super) Arc<SimHost>);
 
-impl LinkService for SimPeerService {
+impl PeerRequestHandler for SimPeerService {
     fn allowed(&self, method: u16) -> AllowedPeerRoles {
         match method {
             FORWARD | REPLICA => AllowedPeerRoles::Members,
@@ -46,10 +47,10 @@ impl LinkService for SimPeerService {
         _class: TrafficClass,
         method: u16,
         body: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
         Box::pin(async move {
             let recorder = &self.0.recorder;
-            let busy = |reason: &'static str| RpcFault::new(rpc_error_codes::BUSY, reason);
+            let busy = |reason: &'static str| RpcErrorReply::new(rpc_error_codes::BUSY, reason);
             if recorder.control == Some(ClusterSimNegativeControl::FailedLogUnheard)
                 && recorder.has_log_fault(peer.node)
             {
@@ -95,9 +96,9 @@ impl LinkService for SimPeerService {
         })
     }
 
-    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
         Box::pin(async move {
-            Err(RpcFault::new(rpc_error_codes::TRY_ANOTHER_NODE, "nodes are members from the start here"))
+            Err(RpcErrorReply::new(rpc_error_codes::TRY_ANOTHER_NODE, "nodes are members from the start here"))
         })
     }
 }

@@ -7,7 +7,7 @@ use pollux_state::{feature_level::LEVEL, id::VmId, vm::Protection};
 
 use super::{
     ClusterSimNegativeControl,
-    fault_injector::{FaultInjector, SHUTDOWN_TIMEOUT},
+    fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
     fault_kinds::SimFault,
     world::SimCluster,
 };
@@ -39,7 +39,7 @@ impl RandomFaultPicker {
     }
 
     /// Injects a fault or an upgrade if one is due.
-    pub(super) fn tick(&mut self, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
+    pub(super) fn tick(&mut self, faults: &mut ClusterSimFaultInjector, world: &mut SimCluster<'_>) {
         let now = world.now();
         if now >= self.upgrade.0 {
             self.upgrade.0 += self.upgrade.1;
@@ -80,7 +80,7 @@ impl RandomFaultPicker {
     }
 
     /// A fault of this member, with its duration.
-    fn pick_fault(&mut self, a: usize, members: &[usize], faults: &FaultInjector) -> (SimFault, Duration) {
+    fn pick_fault(&mut self, a: usize, members: &[usize], faults: &ClusterSimFaultInjector) -> (SimFault, Duration) {
         let others: Vec<usize> = members.iter().copied().filter(|member| *member != a).collect();
         let b = self.rng.pick(&others);
         let long = self.rng.duration(LONG_DURATION_MS);
@@ -124,7 +124,7 @@ impl RandomFaultPicker {
 
 /// Injects the single fault of a negative control run. It lasts for [`SHUTDOWN_TIMEOUT`], or until the safety phase
 /// ends.
-fn inject_for_control(fault: fn(usize) -> SimFault, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
+fn inject_for_control(fault: fn(usize) -> SimFault, faults: &mut ClusterSimFaultInjector, world: &mut SimCluster<'_>) {
     let state = world.recorder.newest().state;
     let leased = state.vms.values().find(|vm| vm.leased && vm.protection == Protection::Restart);
     let owner = leased.and_then(|vm| vm.phase.owner());

@@ -10,12 +10,12 @@ use pollux_state::feature_level::LEVEL;
 use super::{
     CONVERGE_TIMEOUT, ClusterSimMilestone, ClusterSimNegativeControl,
     chaos_scenario::SimChaosScenario,
-    fault_injector::FaultInjector,
+    fault_injector::ClusterSimFaultInjector,
     fault_kinds::ClusterSimFaultKind,
-    migrating_user::{SimUser, VMS},
-    node_join_remove::SimOperator,
+    migrating_user::{SimMigratingUser, VMS},
+    node_join_remove::SimMembershipOperator,
     random_faults::RandomFaultPicker,
-    recorder::SafetyRecorder,
+    safety_recorder::SafetyRecorder,
     world::SimCluster,
 };
 use crate::{CoverageMilestoneCounts, SeededSimRng, SimFailure, failure_report::replay_options, panic_capture};
@@ -133,14 +133,14 @@ fn run_phases(
     let markers = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let markers = markers.map_err(|error| format!("cannot create the marker directory: {error}"))?;
     let mut world = SimCluster::new(&mut rng, (latency, tick), markers.path(), recorder)?;
-    let mut user = SimUser::new(SeededSimRng::new(rng.bits()), recorder.clone());
-    let mut faults = FaultInjector::new(SeededSimRng::new(rng.bits()), latency, recorder.clone());
+    let mut user = SimMigratingUser::new(SeededSimRng::new(rng.bits()), recorder.clone());
+    let mut faults = ClusterSimFaultInjector::new(SeededSimRng::new(rng.bits()), latency, recorder.clone());
     let mut operator = match &settings.scenario {
         Some(scenario) => {
             world.enable_volumes();
             world.bootstrap(&mut user, &scenario.vms())?;
             scenario.run(seed, settings.faults, &mut world, &mut user, &mut faults)?;
-            SimOperator::idle()
+            SimMembershipOperator::idle()
         }
         None => run_random_faults(settings, &mut rng, &mut world, &mut user, &mut faults)?,
     };
@@ -160,9 +160,9 @@ fn run_random_faults(
     settings: &ClusterSimSettings,
     rng: &mut SeededSimRng,
     world: &mut SimCluster<'_>,
-    user: &mut SimUser,
-    faults: &mut FaultInjector,
-) -> Result<SimOperator, String> {
+    user: &mut SimMigratingUser,
+    faults: &mut ClusterSimFaultInjector,
+) -> Result<SimMembershipOperator, String> {
     let single_fault = settings.control.is_some_and(|control| control.exposing_fault().is_some());
     if single_fault {
         world.recorder.end_faults();
@@ -181,7 +181,7 @@ fn run_random_faults(
     let change = settings.control == Some(ClusterSimNegativeControl::ClonedHost)
         || (!single_fault && rng.chance(MEMBERS_CHANGE_PERMILLE));
     let newcomer = change.then(|| world.newcomer.clone());
-    let mut operator = SimOperator::new(SeededSimRng::new(rng.bits()), world.now(), newcomer, &world.hosts);
+    let mut operator = SimMembershipOperator::new(SeededSimRng::new(rng.bits()), world.now(), newcomer, &world.hosts);
     let mut random_faults = RandomFaultPicker::new(SeededSimRng::new(rng.bits()), world.now(), settings.faults);
     if !single_fault {
         world.set_loss(rng.pick(&[0.0, 0.0, 0.000_5, 0.005]));

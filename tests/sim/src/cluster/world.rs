@@ -8,7 +8,7 @@ use std::{
 };
 
 use pollux_link::{CertificateFingerprint, ClusterCa, PeerRole as Part};
-use pollux_raft::{ConsensusStatus, LogRetention, RaftRole};
+use pollux_raft::{ConsensusStatus, RaftLogRetention, RaftRole};
 use pollux_state::{
     Command, Outcome, Proposal,
     id::{ClusterId, NodeId, OpId, Owner, VmId, VolumeId},
@@ -20,9 +20,9 @@ use super::{
     ClusterSimNegativeControl,
     daemon::{self, PORT},
     host::SimHost,
-    migrating_user::{self, SimUser},
+    migrating_user::{self, SimMigratingUser},
     node_join_remove::next_join_step,
-    recorder::SafetyRecorder,
+    safety_recorder::SafetyRecorder,
 };
 use crate::{SeededSimRng, panic_capture};
 
@@ -75,7 +75,8 @@ impl SimCluster<'_> {
         let cluster = ClusterId(rng.bytes());
         let authority = ClusterCa::create(cluster).map_err(|error| error.to_string())?;
         // Few entries between snapshots, so that nodes that come back get one.
-        let retention = rng.pick(&[LogRetention { snapshot_after: 20, entries_kept: 5 }, LogRetention::default()]);
+        let retention =
+            rng.pick(&[RaftLogRetention { snapshot_after: 20, entries_kept: 5 }, RaftLogRetention::default()]);
         let mut host = |number: u64| {
             let name = format!("n{number}");
             let cloned = recorder.control == Some(ClusterSimNegativeControl::ClonedHost) && number > NODES;
@@ -199,7 +200,11 @@ impl SimCluster<'_> {
     }
 
     /// Bootstraps the cluster on the first node, joins and starts the others, and creates the VMs.
-    pub(super) fn bootstrap(&mut self, user: &mut SimUser, vms: &[(String, Protection)]) -> Result<(), String> {
+    pub(super) fn bootstrap(
+        &mut self,
+        user: &mut SimMigratingUser,
+        vms: &[(String, Protection)],
+    ) -> Result<(), String> {
         self.start(0);
         self.run_until("founding", |world| world.is_up(0))?;
         for number in 1..self.hosts.len() {
@@ -240,7 +245,7 @@ impl SimCluster<'_> {
     }
 
     /// A volume with a replica on every host.
-    fn create_volume(&mut self, user: &mut SimUser, name: &str) -> Result<VolumeId, String> {
+    fn create_volume(&mut self, user: &mut SimMigratingUser, name: &str) -> Result<VolumeId, String> {
         self.run_until("adding pools", |world| world.recorder.newest().state.pools.len() == world.hosts.len())?;
         let pools = self.recorder.newest().state.pools.keys().copied().collect();
         let created = self.commit(user, 0, Command::CreateVolume { name: name.to_owned(), size: 1 << 20, pools })?;
@@ -254,7 +259,12 @@ impl SimCluster<'_> {
     }
 
     /// Proposes a user command through a node and waits for its outcome. Fails on a refusal or timeout.
-    pub(super) fn commit(&mut self, user: &mut SimUser, through: usize, command: Command) -> Result<Outcome, String> {
+    pub(super) fn commit(
+        &mut self,
+        user: &mut SimMigratingUser,
+        through: usize,
+        command: Command,
+    ) -> Result<Outcome, String> {
         let what = format!("{command:?}");
         let id = user.propose(&self.hosts[through], command);
         self.run_until(&what, |world| {

@@ -10,11 +10,11 @@ use pollux_state::{
     node::HostInfo,
     vm::{Vm, VmOwnershipPhase},
 };
-use pollux_vm::{PreviousDaemonLeftovers, VmCore, VmEvent, VmReplicatedStateView, VmTimeouts};
+use pollux_vm::{PreviousDaemonLeftovers, VmCore, VmEvent, VmReplicatedState, VmTimeouts};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, ProtocolFaultRecovery},
+    events::{ProtocolFaultRecovery, SimDaemonId, SimDaemonTask},
     lockstep::{PAIR_FENCE_MS, SimLockstepPairState},
     raft_log_model::SimReplicatedLog,
     world::{ProtocolSimWorld, SimDaemon, SimVmActor},
@@ -53,21 +53,21 @@ impl ProtocolSimWorld {
         host.daemon = Some(SimDaemon { serial, ..SimDaemon::default() });
         let (id, applied) = (host.id, host.applied);
         self.trace_line(format_args!("{id} starts a daemon (process {serial}), which knows the log up to {applied}"));
-        let process = DaemonPid { node, serial };
+        let process = SimDaemonId { node, serial };
         self.request_incarnation(process);
         self.schedule_apply(process);
     }
 
     /// Reads the previous incarnation and proposes the next.
-    pub(super) fn request_incarnation(&mut self, process: DaemonPid) {
-        let DaemonPid { node, .. } = process;
+    pub(super) fn request_incarnation(&mut self, process: SimDaemonId) {
+        let SimDaemonId { node, .. } = process;
         let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
         let command =
             Command::StartIncarnation { after, address: address(node), facts: HostInfo::default().with_level(LEVEL) };
         self.propose(process, None, command);
     }
 
-    pub(super) fn begin_incarnation(&mut self, process: DaemonPid, incarnation: Incarnation) {
+    pub(super) fn begin_incarnation(&mut self, process: SimDaemonId, incarnation: Incarnation) {
         let node = self.nodes[process.node].id;
         self.trace_line(format_args!("{node} begins incarnation {incarnation}"));
         // A daemon catches up with the log before it manages VMs, so it never acts on stale state.
@@ -80,7 +80,7 @@ impl ProtocolSimWorld {
         self.process_greetings(process);
     }
 
-    pub(super) fn dispatch(&mut self, process: DaemonPid, task: DaemonTask) {
+    pub(super) fn dispatch(&mut self, process: SimDaemonId, task: SimDaemonTask) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.stopped.is_some() {
             daemon.backlog.push_back(task);
@@ -89,49 +89,51 @@ impl ProtocolSimWorld {
         self.perform(process, task);
     }
 
-    pub(super) fn perform(&mut self, process: DaemonPid, task: DaemonTask) {
+    pub(super) fn perform(&mut self, process: SimDaemonId, task: SimDaemonTask) {
         match task {
-            DaemonTask::Apply => self.apply(process),
-            DaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
-            DaemonTask::Retry { id } => self.send_proposal(process, id),
-            DaemonTask::ReadReply { vm, ticket, began, index } => self.on_read_reply(process, vm, ticket, began, index),
-            DaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
-            DaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
-            DaemonTask::LeaderLost => self.leader_lost(process),
-            DaemonTask::Tick(vm) => {
+            SimDaemonTask::Apply => self.apply(process),
+            SimDaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
+            SimDaemonTask::Retry { id } => self.send_proposal(process, id),
+            SimDaemonTask::ReadReply { vm, ticket, began, index } => {
+                self.on_read_reply(process, vm, ticket, began, index)
+            }
+            SimDaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
+            SimDaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
+            SimDaemonTask::LeaderLost => self.leader_lost(process),
+            SimDaemonTask::Tick(vm) => {
                 if let Some(actor) = self.actor(process, vm) {
                     actor.tick = None;
                     self.notify(process, vm, VmEvent::Tick);
                 }
             }
-            DaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
-            DaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
-            DaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
-            DaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
-            DaemonTask::Session { vm, session, event } => {
+            SimDaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
+            SimDaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
+            SimDaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
+            SimDaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
+            SimDaemonTask::Session { vm, session, event } => {
                 if self.actor(process, vm).is_some_and(|actor| actor.session == Some(session)) {
                     self.notify(process, vm, event);
                 }
             }
-            DaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
-            DaemonTask::SessionLost { session, to } => self.session_lost(session, to),
-            DaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
-            DaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
-            DaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
-            DaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
-            DaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
+            SimDaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
+            SimDaemonTask::SessionLost { session, to } => self.session_lost(session, to),
+            SimDaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
+            SimDaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
+            SimDaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
+            SimDaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
+            SimDaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
                 let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
                 if held.is_some_and(|hold| hold.session == session) {
                     self.release_output(process, vm, epoch);
                 }
             }
-            DaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
-            DaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
-            DaemonTask::KeepTimeout => self.shut_down(process.node),
+            SimDaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
+            SimDaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
+            SimDaemonTask::KeepTimeout => self.shut_down(process.node),
         }
     }
 
-    fn leader_lost(&mut self, process: DaemonPid) {
+    fn leader_lost(&mut self, process: SimDaemonId) {
         let now = self.now;
         for vm in self.vms_of(process) {
             if let Some(actor) = self.actor(process, vm) {
@@ -143,11 +145,11 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn vms_of(&mut self, process: DaemonPid) -> Vec<VmId> {
+    fn vms_of(&mut self, process: SimDaemonId) -> Vec<VmId> {
         self.daemon(process).map(|daemon| daemon.actors.keys().copied().collect()).unwrap_or_default()
     }
 
-    fn apply(&mut self, process: DaemonPid) {
+    fn apply(&mut self, process: SimDaemonId) {
         let Some(daemon) = self.daemon(process) else { return };
         daemon.applying = false;
         let linked = self.nodes[process.node].has_quorum;
@@ -171,7 +173,7 @@ impl ProtocolSimWorld {
     }
 
     /// True if an earlier process's `StartIncarnation` was appended late and superseded this one.
-    fn is_superseded(&mut self, process: DaemonPid) -> bool {
+    fn is_superseded(&mut self, process: SimDaemonId) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let node = &self.nodes[process.node];
         let current = node.state.nodes.get(&node.id).map(|node| node.incarnation);
@@ -189,7 +191,7 @@ impl ProtocolSimWorld {
     }
 
     /// Sends the newest state to every core of a node, creating and dropping cores as needed.
-    pub(super) fn notify_all(&mut self, process: DaemonPid) {
+    pub(super) fn notify_all(&mut self, process: SimDaemonId) {
         let Some(me) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let node = &self.nodes[process.node];
         let leaving = node.daemon.as_ref().is_some_and(|daemon| daemon.leaving);
@@ -203,7 +205,7 @@ impl ProtocolSimWorld {
         vms.dedup();
         for vm in vms {
             let node = &self.nodes[process.node];
-            let view = VmReplicatedStateView::from_state(&node.state, node.applied, vm);
+            let view = VmReplicatedState::from_state(&node.state, node.applied, vm);
             let concerned = node.state.vms.get(&vm).is_some_and(|vm| concerns(vm, node.id));
             self.notify(process, vm, VmEvent::ViewUpdated(view));
             let idle = |actor: &mut SimVmActor| actor.core.is_idle() && actor.machine.is_none();
@@ -217,7 +219,7 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn create_actor(&mut self, process: DaemonPid, me: Owner, vm: VmId) {
+    fn create_actor(&mut self, process: SimDaemonId, me: Owner, vm: VmId) {
         let node = &self.nodes[process.node];
         let record = node.records.get(&vm).copied();
         let certain = record.filter(|it| !it.committed_to_run && it.by != process.serial && it.boot == node.boot);

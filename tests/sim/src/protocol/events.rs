@@ -9,12 +9,12 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 use super::{
     Time,
     lease::PendingHaRestart,
-    link::{LinkMessage, SessionSide},
+    replication_link_model::{SimReplicationMessage, SimReplicationSide},
 };
 
 /// Identifies a daemon process by node and serial. Its incarnation is only assigned later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DaemonPid {
+pub(super) struct SimDaemonId {
     pub(super) node: usize,
     pub(super) serial: u64,
 }
@@ -30,11 +30,11 @@ pub(super) struct SimInstant {
 #[derive(Debug, Clone)]
 pub(super) enum ProtocolSimEvent {
     /// A proposal reaches the leader. `from` is the process waiting for the reply, if any.
-    Append { proposal: Proposal, sender: usize, from: Option<DaemonPid> },
+    Append { proposal: Proposal, sender: usize, from: Option<SimDaemonId> },
     /// A read reaches the leader.
-    ReadAtLeader { from: DaemonPid, vm: VmId, ticket: VmEffectTicket, began: SimInstant },
+    ReadAtLeader { from: SimDaemonId, vm: VmId, ticket: VmEffectTicket, began: SimInstant },
     /// A task for one process, if it is still alive. Deferred while the process is stopped.
-    To(DaemonPid, DaemonTask),
+    To(SimDaemonId, SimDaemonTask),
     /// The guests of a VM are asked to count, and write to their memory.
     Traffic(VmId),
     /// A user does something.
@@ -42,7 +42,7 @@ pub(super) enum ProtocolSimEvent {
     /// The leader picks secondaries for lockstep VMs.
     CheckPairs,
     /// A lease renewal reaches the leader.
-    LeaseAtLeader { from: DaemonPid, vm: VmId, generation: Generation, ticket: VmEffectTicket },
+    LeaseAtLeader { from: SimDaemonId, vm: VmId, generation: Generation, ticket: VmEffectTicket },
     /// The leader checks for VMs on unresponsive hosts.
     CheckLostHosts,
     /// One of them is started elsewhere.
@@ -61,7 +61,7 @@ pub(super) enum ProtocolFaultRecovery {
     /// The daemon of a node starts.
     Start(usize),
     /// A stopped daemon resumes.
-    Wake(DaemonPid),
+    Wake(SimDaemonId),
     /// A node reaches the quorum again.
     Rejoin(usize),
     /// The quorum works again.
@@ -74,7 +74,7 @@ pub(super) enum ProtocolFaultRecovery {
 
 /// Work for one daemon process.
 #[derive(Debug, Clone)]
-pub(super) enum DaemonTask {
+pub(super) enum SimDaemonTask {
     /// Apply some of the log.
     Apply,
     /// An answer to a proposal.
@@ -94,7 +94,7 @@ pub(super) enum DaemonTask {
     /// Renews the fence. `renewal` identifies the renewal loop started at the last resume.
     RenewFence { vm: VmId, renewal: u64 },
     /// A machine event; ignored if the machine has been replaced.
-    Machine { vm: VmId, machine: u64, work: MachineEvent },
+    Machine { vm: VmId, machine: u64, work: ProtocolSimQemuEvent },
     /// The machine is gone.
     Gone { vm: VmId, machine: Option<u64> },
     /// The source sends some pages of a round.
@@ -102,9 +102,9 @@ pub(super) enum DaemonTask {
     /// A session event; ignored if the session has been replaced.
     Session { vm: VmId, session: u64, event: VmEvent },
     /// Something arrives.
-    Deliver { session: u64, to: SessionSide, wire: LinkMessage },
+    Deliver { session: u64, to: SimReplicationSide, wire: SimReplicationMessage },
     /// The connection is seen to be gone.
-    SessionLost { session: u64, to: SessionSide },
+    SessionLost { session: u64, to: SimReplicationSide },
     /// The owner of a guest in lockstep makes an epoch, if its session is still this one.
     Epoch { vm: VmId, session: u64 },
     /// That epoch should have been acknowledged by now.
@@ -112,7 +112,7 @@ pub(super) enum DaemonTask {
     /// The secondary checks when it last heard from the owner.
     CheckOwner { vm: VmId, session: u64 },
     /// A step in the change of a pair.
-    Regroup(VmId, super::lockstep_succession::SuccessionStep),
+    Regroup(VmId, super::lockstep_pair_move::SimLockstepMoveStep),
     /// The output that waited up to this epoch leaves.
     ReleaseOutput { vm: VmId, machine: u64, session: Option<u64>, epoch: u64 },
     /// The grace period for a takeover during shutdown is over. `keeps`: the guests are kept for the next daemon.
@@ -125,7 +125,7 @@ pub(super) enum DaemonTask {
 
 /// An event of a machine or its driver.
 #[derive(Debug, Clone)]
-pub(super) enum MachineEvent {
+pub(super) enum ProtocolSimQemuEvent {
     /// It has launched.
     Launched,
     /// The launch failed.

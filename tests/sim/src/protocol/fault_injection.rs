@@ -6,8 +6,8 @@ use pollux_state::id::VmId;
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, MachineEvent, ProtocolFaultRecovery, ProtocolSimEvent},
-    guest::MachineState,
+    events::{ProtocolFaultRecovery, ProtocolSimEvent, ProtocolSimQemuEvent, SimDaemonId, SimDaemonTask},
+    guest::ProtocolSimQemuState,
     nic_fence_model::LOST_AFTER_MS,
     world::{NODES, ProtocolSimWorld},
 };
@@ -237,11 +237,11 @@ impl ProtocolSimWorld {
     }
 
     /// Freezes a daemon briefly, or long enough for an operator to declare it lost.
-    fn freeze(&mut self, node: usize) -> Option<DaemonPid> {
+    fn freeze(&mut self, node: usize) -> Option<SimDaemonId> {
         let now = self.now;
         let daemon = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.stopped.is_none())?;
         daemon.stopped = Some(now);
-        let process = DaemonPid { node, serial: daemon.serial };
+        let process = SimDaemonId { node, serial: daemon.serial };
         let (min, max) = if self.rng.chance(600) { (10, LOST_AFTER_MS) } else { (LOST_AFTER_MS, 4 * LOST_AFTER_MS) };
         self.heal_later(min, max, ProtocolFaultRecovery::Wake(process));
         Some(process)
@@ -257,9 +257,9 @@ impl ProtocolSimWorld {
     }
 
     /// A random live machine on a node.
-    fn pick_machine(&mut self, node: usize) -> Option<(DaemonPid, VmId)> {
+    fn pick_machine(&mut self, node: usize) -> Option<(SimDaemonId, VmId)> {
         let daemon = self.nodes[node].daemon.as_ref()?;
-        let process = DaemonPid { node, serial: daemon.serial };
+        let process = SimDaemonId { node, serial: daemon.serial };
         let with = daemon.actors.iter().filter(|(_, actor)| actor.machine.as_ref().is_some_and(|it| it.alive()));
         let vms: Vec<VmId> = with.map(|(vm, _)| *vm).collect();
         (!vms.is_empty()).then(|| (process, self.rng.pick(&vms)))
@@ -270,25 +270,33 @@ impl ProtocolSimWorld {
         self.kill_machine_of(process, vm);
     }
 
-    pub(super) fn kill_machine_of(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn kill_machine_of(&mut self, process: SimDaemonId, vm: VmId) {
         let delay = self.random_delay(0, self.profile.reap_ms);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return };
-        machine.state = MachineState::Dead;
+        machine.state = ProtocolSimQemuState::Dead;
         let serial = machine.serial;
         self.count_vm_fault(ProtocolFaultKind::KillMachine, vm);
         self.trace_line(format_args!("the machine of {vm} in process {} is killed", process.serial));
-        self.schedule_task(process, delay, DaemonTask::Machine { vm, machine: serial, work: MachineEvent::Ended });
+        self.schedule_task(
+            process,
+            delay,
+            SimDaemonTask::Machine { vm, machine: serial, work: ProtocolSimQemuEvent::Ended },
+        );
     }
 
     fn power_off(&mut self, node: usize) {
         let Some((process, vm)) = self.pick_machine(node) else { return };
         let delay = self.random_delay(0, 20);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.is_running()) else { return };
-        machine.state = MachineState::Off;
+        machine.state = ProtocolSimQemuState::Off;
         let serial = machine.serial;
         self.count_vm_fault(ProtocolFaultKind::PowerOff, vm);
         self.trace_line(format_args!("the guest of {vm} in process {} switches itself off", process.serial));
-        self.schedule_task(process, delay, DaemonTask::Machine { vm, machine: serial, work: MachineEvent::Off });
+        self.schedule_task(
+            process,
+            delay,
+            SimDaemonTask::Machine { vm, machine: serial, work: ProtocolSimQemuEvent::Off },
+        );
     }
 
     fn cut_link(&mut self, from: usize, to: usize) {
@@ -345,7 +353,7 @@ impl ProtocolSimWorld {
         let led = self.nodes[node].has_quorum && !self.log.down;
         let delay = if led { 0 } else { self.random_delay(0, LEADERLESS_MS) };
         if let Some(process) = self.processes().into_iter().find(|process| process.node == node) {
-            self.schedule_task(process, delay, DaemonTask::LeaderLost);
+            self.schedule_task(process, delay, SimDaemonTask::LeaderLost);
         }
     }
 
@@ -369,7 +377,7 @@ impl ProtocolSimWorld {
     }
 
     /// Resumes a stopped process. In random order, its guests' queued frames reach the stale gate and its backlog runs.
-    fn wake(&mut self, process: DaemonPid) {
+    fn wake(&mut self, process: SimDaemonId) {
         let Some(daemon) = self.daemon(process).filter(|daemon| daemon.stopped.is_some()) else { return };
         daemon.stopped = None;
         let backlog = std::mem::take(&mut daemon.backlog);

@@ -19,13 +19,13 @@ const COUNTER_PAGE: usize = 1;
 
 /// The content of a guest: versions of pages, and the device state saved with them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct GuestSnapshot {
+pub(super) struct SimGuestMemoryImage {
     pub(super) pages: [u64; PAGES],
     /// Fits exactly one content of the memory.
     pub(super) device: u64,
 }
 
-impl GuestSnapshot {
+impl SimGuestMemoryImage {
     /// The number of its boot, and how far it has counted.
     pub(super) fn progress(&self) -> (u64, u64) {
         (self.pages[BOOT_PAGE], self.pages[COUNTER_PAGE])
@@ -48,7 +48,7 @@ pub(super) struct SimGuestAckFrame {
 
 /// The state of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MachineState {
+pub(super) enum ProtocolSimQemuState {
     /// QEMU is being started.
     Launching,
     /// The guest is paused.
@@ -63,12 +63,12 @@ pub(super) enum MachineState {
 
 /// One QEMU.
 #[derive(Debug)]
-pub(super) struct SimMachine {
+pub(super) struct ProtocolSimQemu {
     /// Never used again in a run.
     pub(super) serial: u64,
     pub(super) standby: bool,
-    pub(super) state: MachineState,
-    pub(super) guest: GuestSnapshot,
+    pub(super) state: ProtocolSimQemuState,
+    pub(super) guest: SimGuestMemoryImage,
     /// Device state was loaded, or the guest booted here.
     pub(super) loaded: bool,
     /// The guest has run in this machine.
@@ -95,15 +95,15 @@ pub(super) struct SimMachine {
     pub(super) hold: Option<SimHeldGuestOutput>,
 }
 
-impl SimMachine {
+impl ProtocolSimQemu {
     /// `boot` is the number of a fresh boot, or `None` for a standby.
     pub(super) fn new(serial: u64, boot: Option<u64>, fence: SimNicFence) -> Self {
-        let mut guest = GuestSnapshot { pages: [0; PAGES], device: 0 };
+        let mut guest = SimGuestMemoryImage { pages: [0; PAGES], device: 0 };
         guest.pages[BOOT_PAGE] = boot.unwrap_or_default();
         Self {
             serial,
             standby: boot.is_none(),
-            state: MachineState::Launching,
+            state: ProtocolSimQemuState::Launching,
             guest,
             loaded: boot.is_some(),
             has_run: false,
@@ -121,11 +121,11 @@ impl SimMachine {
     }
 
     pub(super) fn alive(&self) -> bool {
-        !matches!(self.state, MachineState::Dead)
+        !matches!(self.state, ProtocolSimQemuState::Dead)
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.state == MachineState::Running
+        self.state == ProtocolSimQemuState::Running
     }
 
     pub(super) fn close_gate(&mut self) {

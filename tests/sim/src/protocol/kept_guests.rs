@@ -5,12 +5,12 @@ use pollux_state::{
     id::{Generation, NodeId, Owner, VmId},
     vm::{Vm, VmOwnershipPhase},
 };
-use pollux_vm::{GuestPreservationStatus, VmEvent, VmReplicatedStateView};
+use pollux_vm::{GuestPreservationStatus, VmEvent, VmReplicatedState};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, MachineEvent},
-    guest::{GuestSnapshot, MachineState},
+    events::{ProtocolSimQemuEvent, SimDaemonId, SimDaemonTask},
+    guest::{ProtocolSimQemuState, SimGuestMemoryImage},
     world::{ProtocolSimWorld, SimHost},
 };
 
@@ -38,7 +38,7 @@ pub(super) struct SimKeptGuest {
     pub(super) generation: Generation,
     /// The host's boot at which it did.
     pub(super) boot: u64,
-    guest: GuestSnapshot,
+    guest: SimGuestMemoryImage,
 }
 
 impl ProtocolSimWorld {
@@ -46,13 +46,13 @@ impl ProtocolSimWorld {
     pub(super) fn keep_guests(&mut self, node: usize) {
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.accepts_shutdown()) else { return };
         daemon.keeping = true;
-        let process = DaemonPid { node, serial: daemon.serial };
+        let process = SimDaemonId { node, serial: daemon.serial };
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit and keep its guests", process.serial));
         for vm in vms {
             self.notify(process, vm, VmEvent::Keep);
         }
-        self.schedule_task(process, KEEP_MS, DaemonTask::KeepTimeout);
+        self.schedule_task(process, KEEP_MS, SimDaemonTask::KeepTimeout);
     }
 
     /// Shuts down the daemons whose guests have all been kept.
@@ -75,14 +75,14 @@ impl ProtocolSimWorld {
     }
 
     /// Saves a guest and retains its memory, at its core's request.
-    pub(super) fn keep_guest(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
+    pub(super) fn keep_guest(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         let fails = self.should_fail(self.profile.fail_hand_over);
         let boot = self.nodes[process.node].boot;
         let Some(machine) = self.machine(process, vm) else { return };
         if machine.is_running() || machine.gate.is_some() {
             return self.violate(format!("{vm} is kept for the next daemon while running (rule 22)"));
         }
-        if fails || machine.state != MachineState::Paused {
+        if fails || machine.state != ProtocolSimQemuState::Paused {
             return self.notify(process, vm, VmEvent::KeepFailed("it is off, or the disk is full".into()));
         }
         let guest = machine.guest.clone();
@@ -95,7 +95,7 @@ impl ProtocolSimWorld {
         let SimHost { id, state, applied, kept, .. } = &mut self.nodes[node];
         let careless = self.settings.control == Some(ProtocolNegativeControl::OldGuestsGoOn);
         kept.retain(|vm, kept| {
-            let seen = VmReplicatedStateView::from_state(state, *applied, *vm).vm;
+            let seen = VmReplicatedState::from_state(state, *applied, *vm).vm;
             let at = seen.and_then(|seen| {
                 if careless { Some(seen.generation) } else { seen.kept_generation(kept.generation, *id) }
             });
@@ -112,12 +112,12 @@ impl ProtocolSimWorld {
     }
 
     /// Launches a machine from a kept guest.
-    pub(super) fn restore_kept(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn restore_kept(&mut self, process: SimDaemonId, vm: VmId) {
         let kept = self.nodes[process.node].kept.get(&vm).cloned();
         self.launch(process, vm, None);
         self.actor(process, vm).into_iter().for_each(|actor| actor.restored = true);
         let (Some(machine), Some(kept)) = (self.machine(process, vm), kept) else {
-            return self.schedule_machine(process, vm, (0, 1), MachineEvent::Failed);
+            return self.schedule_machine(process, vm, (0, 1), ProtocolSimQemuEvent::Failed);
         };
         (machine.guest, machine.loaded) = (kept.guest, true);
     }

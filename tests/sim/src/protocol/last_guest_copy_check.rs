@@ -10,26 +10,26 @@
 //!
 //! After a takeover, the previous owner's copy counts once its core has decided to keep it.
 //!
-//! Any other loss of the last complete copy must match [`PermittedCopyLoss`].
+//! Any other loss of the last complete copy must match [`PermittedGuestCopyLoss`].
 
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{OpId, Owner, VmId},
-    vm::{PendingTakeover, StopCause, Vm, VmOwnershipPhase},
+    vm::{PendingTakeover, Vm, VmOwnershipPhase, VmStopCause},
 };
 use pollux_vm::VmActivity;
 
 use super::{
     daemon::LIMITS,
-    events::DaemonPid,
+    events::SimDaemonId,
     fault_injection::LEADERLESS_MS,
-    guest::{GuestSnapshot, MachineState},
+    guest::{ProtocolSimQemuState, SimGuestMemoryImage},
     world::{ProtocolSimWorld, SimVmActor},
 };
 
 /// The only cases in which a surviving complete copy may be given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PermittedCopyLoss {
+enum PermittedGuestCopyLoss {
     /// The guest switched itself off, a user wants it stopped, or an operator declared its host lost. That the first two are
     /// true is checked elsewhere.
     Requested,
@@ -52,7 +52,7 @@ enum PermittedCopyLoss {
     Regrouped,
 }
 
-impl PermittedCopyLoss {
+impl PermittedGuestCopyLoss {
     fn name(self) -> &'static str {
         match self {
             Self::Requested => "wished",
@@ -110,7 +110,7 @@ impl ProtocolSimWorld {
     }
 
     /// A target has every page and the device state.
-    pub(super) fn check_arrival(&mut self, process: DaemonPid, vm: VmId, op: OpId) {
+    pub(super) fn check_arrival(&mut self, process: SimDaemonId, vm: VmId, op: OpId) {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let complete = identity.is_some_and(|identity| {
             self.log.state.is_current(identity) && self.has_complete_copy(identity, vm, Some(op))
@@ -124,7 +124,7 @@ impl ProtocolSimWorld {
     }
 
     /// A core is about to end its machine.
-    pub(super) fn check_last_copy(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn check_last_copy(&mut self, process: SimDaemonId, vm: VmId) {
         let Some(identity) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let known = self.log.state.vms.get(&vm);
         // A kept guest outlives the machine.
@@ -137,7 +137,7 @@ impl ProtocolSimWorld {
     }
 
     /// A core proposes something.
-    pub(super) fn note_abort(&mut self, process: DaemonPid, command: &Command) {
+    pub(super) fn note_abort(&mut self, process: SimDaemonId, command: &Command) {
         let (vm, op, other_cause) = if let Command::Vm(VmCommand::AbortMove { vm, op, .. }) = command {
             (vm, op, true)
         } else if let Command::Vm(VmCommand::EndPair { vm, op, reason, .. }) = command {
@@ -198,7 +198,8 @@ impl ProtocolSimWorld {
         let Some(actor) = self.live_actor(owner, vm) else { return false };
         let standby = actor.machine.as_ref().is_some_and(|machine| machine.alive() && !machine.discarding);
         let (copy, acknowledged) = (actor.lockstep.copy.as_ref(), self.oracle.ledger.get(&vm));
-        let current = |copy: &GuestSnapshot| acknowledged.is_none_or(|it| copy.progress() >= (it.boot, it.counter));
+        let current =
+            |copy: &SimGuestMemoryImage| acknowledged.is_none_or(|it| copy.progress() >= (it.boot, it.counter));
         standby && copy.is_some_and(current)
     }
 
@@ -211,10 +212,11 @@ impl ProtocolSimWorld {
         if by.is_some_and(|op| actor.admitted.is_none_or(|(admitted, ..)| admitted != op)) {
             return false;
         }
-        let own = machine.has_run && matches!(machine.state, MachineState::Paused | MachineState::Running);
+        let own =
+            machine.has_run && matches!(machine.state, ProtocolSimQemuState::Paused | ProtocolSimQemuState::Running);
         let digest = machine.guest.digest();
         let received = actor.device == Some(digest) || machine.loaded && machine.guest.device == digest;
-        let arrived = machine.standby && !machine.has_run && machine.state == MachineState::Paused && received;
+        let arrived = machine.standby && !machine.has_run && machine.state == ProtocolSimQemuState::Paused && received;
         let (counted, acknowledged) = (machine.progress(), self.oracle.ledger.get(&vm));
         let current = acknowledged.is_none_or(|it| (counted.boot, counted.counter) >= (it.boot, it.counter));
         (own || arrived) && current
@@ -228,13 +230,13 @@ impl ProtocolSimWorld {
         taken: Option<PendingTakeover>,
         before: &VmOwnershipPhase,
         command: &Command,
-    ) -> Option<PermittedCopyLoss> {
+    ) -> Option<PermittedGuestCopyLoss> {
         if let (Some(taken), Some(owner)) = (taken, before.owner()) {
             let record = self.nodes[self.node_index(owner.node)].records.get(&vm);
             if record.is_some_and(|record| record.op == taken.op && record.committed_to_run) {
-                return Some(PermittedCopyLoss::MayHaveActed);
+                return Some(PermittedGuestCopyLoss::MayHaveActed);
             }
-            let known = |cause: &StopCause| matches!(cause, StopCause::Operator | StopCause::GuestPowerOff);
+            let known = |cause: &VmStopCause| matches!(cause, VmStopCause::Operator | VmStopCause::GuestPowerOff);
             let by_itself = matches!(command, Command::Vm(VmCommand::Claim { .. }))
                 || matches!(command, Command::Vm(VmCommand::Release { cause, .. }) if !known(cause));
             if by_itself && !taken.in_vain {
@@ -244,35 +246,35 @@ impl ProtocolSimWorld {
         self.exception(vm, before, command)
     }
 
-    fn exception(&self, vm: VmId, before: &VmOwnershipPhase, command: &Command) -> Option<PermittedCopyLoss> {
+    fn exception(&self, vm: VmId, before: &VmOwnershipPhase, command: &Command) -> Option<PermittedGuestCopyLoss> {
         use VmOwnershipPhase::{Arriving, Moving, Running};
         let Command::Vm(command) = command else { return None };
         match (command, before) {
             (VmCommand::ReleaseLost { .. } | VmCommand::TakeBack { .. }, _)
-            | (VmCommand::Release { cause: StopCause::Operator | StopCause::GuestPowerOff, .. }, _) => {
-                Some(PermittedCopyLoss::Requested)
+            | (VmCommand::Release { cause: VmStopCause::Operator | VmStopCause::GuestPowerOff, .. }, _) => {
+                Some(PermittedGuestCopyLoss::Requested)
             }
             (VmCommand::Release { .. } | VmCommand::Arrived { .. }, Arriving { to, .. }) => {
-                self.may_have_acted(*to, vm).then_some(PermittedCopyLoss::MayHaveActed)
+                self.may_have_acted(*to, vm).then_some(PermittedGuestCopyLoss::MayHaveActed)
             }
             (VmCommand::AbortMove { .. }, Moving { op, .. }) if self.oracle.called_off.contains(op) => {
-                Some(PermittedCopyLoss::Aborted)
+                Some(PermittedGuestCopyLoss::Aborted)
             }
             (VmCommand::AbortMove { .. } | VmCommand::Claim { .. } | VmCommand::Release { .. }, Moving { op, .. }) => {
                 let handed = self.oracle.handed.get(op)?;
                 let waited = self.log.up_ms(self.now) - handed + LEADERLESS_MS;
-                (waited >= LIMITS.switchover_ms).then_some(PermittedCopyLoss::Unresponsive)
+                (waited >= LIMITS.switchover_ms).then_some(PermittedGuestCopyLoss::Unresponsive)
             }
-            (VmCommand::Regroup { .. }, _) => Some(PermittedCopyLoss::Regrouped),
-            (VmCommand::TakeOver { .. }, Running { .. }) => Some(PermittedCopyLoss::TakenOver),
+            (VmCommand::Regroup { .. }, _) => Some(PermittedGuestCopyLoss::Regrouped),
+            (VmCommand::TakeOver { .. }, Running { .. }) => Some(PermittedGuestCopyLoss::TakenOver),
             (VmCommand::EndPair { op, .. }, _) if self.oracle.called_off.contains(op) => {
-                Some(PermittedCopyLoss::PairEnded)
+                Some(PermittedGuestCopyLoss::PairEnded)
             }
-            (VmCommand::Restart { .. }, _) => Some(PermittedCopyLoss::LeaseExpired),
+            (VmCommand::Restart { .. }, _) => Some(PermittedGuestCopyLoss::LeaseExpired),
             // Its secondary had enough time to take over.
             (VmCommand::Claim { .. } | VmCommand::Release { .. }, Running { .. }) => {
                 let waited = self.log.up_ms(self.now) - self.oracle.alive.get(&vm)? + LEADERLESS_MS;
-                (waited >= LIMITS.take_over_ms).then_some(PermittedCopyLoss::Unresponsive)
+                (waited >= LIMITS.take_over_ms).then_some(PermittedGuestCopyLoss::Unresponsive)
             }
             _ => None,
         }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 
 use pollux_state::{
     VmCommand,
-    failover_history::HaRestartTiming,
+    failover_history::MeasuredHaRestartDelays,
     id::{Generation, NodeId, VmId},
-    vm::{DesiredState, Protection, Vm},
+    vm::{DesiredVmState, Protection, Vm},
 };
 use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, ProtocolSimEvent},
+    events::{ProtocolSimEvent, SimDaemonId, SimDaemonTask},
     nic_fence_model::{FENCE_MS, REPLY_AGE_MS_MAX},
     world::ProtocolSimWorld,
 };
@@ -68,7 +68,7 @@ impl ProtocolSimWorld {
     }
 
     /// Requests a lease renewal and checks the fence.
-    pub(super) fn renew_lease(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn renew_lease(&mut self, process: SimDaemonId, vm: VmId) {
         let (clocks, ticket) = (self.clocks(process.node), VmEffectTicket(LEASE_TICKET_BASE + self.serial()));
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some(generation), fenced) = (actor.core.gate(), actor.core.is_fenced()) else { return };
@@ -87,7 +87,7 @@ impl ProtocolSimWorld {
 
     pub(super) fn lease_at_leader(
         &mut self,
-        from: DaemonPid,
+        from: SimDaemonId,
         vm: VmId,
         generation: Generation,
         ticket: VmEffectTicket,
@@ -99,11 +99,11 @@ impl ProtocolSimWorld {
         let runs = |vm: &Vm| vm.generation == generation && vm.phase.owner().is_some_and(|owner| owner.node == node);
         if known.is_some_and(runs) {
             let delay = self.leader_delay();
-            self.schedule_task(from, delay, DaemonTask::Leased { vm, ticket });
+            self.schedule_task(from, delay, SimDaemonTask::Leased { vm, ticket });
         }
     }
 
-    pub(super) fn on_lease_granted(&mut self, process: DaemonPid, vm: VmId, ticket: VmEffectTicket) {
+    pub(super) fn on_lease_granted(&mut self, process: SimDaemonId, vm: VmId, ticket: VmEffectTicket) {
         let clocks = self.clocks(process.node);
         if let Some(machine) = self.machine(process, vm) {
             machine.fence.unlock(ticket, clocks);
@@ -127,7 +127,7 @@ impl ProtocolSimWorld {
             let eligible = vm.protection != Protection::None
                 && vm.leased
                 && !vm.has_synced_secondary()
-                && vm.desired == DesiredState::Running;
+                && vm.desired == DesiredVmState::Running;
             // A node that has just taken over may return and report that the guest never ran.
             let timeout = if vm.taken.is_some() { 4 * timeout } else { timeout };
             eligible && owner.node != to && self.now - last >= timeout
@@ -148,7 +148,7 @@ impl ProtocolSimWorld {
         if self.log.down || !current {
             return;
         }
-        let silence = HaRestartTiming::default();
+        let silence = MeasuredHaRestartDelays::default();
         self.commit(VmCommand::Restart { vm, expect, to, term: 0, silence }.into());
         let barred = &mut self.log.leases.barred;
         barred.entry(from).and_modify(|count| *count -= 1);

@@ -9,17 +9,17 @@ use std::collections::VecDeque;
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner, VmId},
-    vm::{DesiredState, LockstepPair, Protection, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, LockstepPair, Protection, Vm, VmOwnershipPhase},
 };
 use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, MachineEvent, ProtocolSimEvent},
-    guest::{GuestSnapshot, SimGuestAckFrame, SimMachine},
-    link::{LinkMessage, STREAMS, SessionSide},
+    events::{ProtocolSimEvent, ProtocolSimQemuEvent, SimDaemonId, SimDaemonTask},
+    guest::{ProtocolSimQemu, SimGuestAckFrame, SimGuestMemoryImage},
     milestone::ProtocolSimMilestone,
     nic_fence_model::FENCE_MS,
+    replication_link_model::{STREAMS, SimReplicationMessage, SimReplicationSide},
     world::{NODES, PendingRaftRead, ProtocolSimWorld},
 };
 
@@ -57,9 +57,9 @@ pub(super) struct SimLockstepPairState {
     /// The other side is given up: nothing more is sent, let out or acknowledged.
     pub(super) peer_lost: bool,
     /// Secondary: the guest as of the last complete epoch.
-    pub(super) copy: Option<GuestSnapshot>,
+    pub(super) copy: Option<SimGuestMemoryImage>,
     /// Successor: the guest to resume as the new owner.
-    pub(super) handed: Option<GuestSnapshot>,
+    pub(super) handed: Option<SimGuestMemoryImage>,
     /// The pair follows another, and the secondary has kept its copy.
     pub(super) kept: bool,
     /// Owner of such a pair: the secondary is ready.
@@ -72,14 +72,14 @@ pub(super) struct SimLockstepPairState {
 
 impl SimLockstepPairState {
     /// Owner: true if no epoch of this machine is under way.
-    pub(super) fn is_acknowledged(&self, machine: &Option<SimMachine>) -> bool {
+    pub(super) fn is_acknowledged(&self, machine: &Option<ProtocolSimQemu>) -> bool {
         machine.as_ref().and_then(|it| it.hold.as_ref()).is_none_or(|hold| hold.epoch == self.acknowledged + 1)
     }
 }
 
 impl ProtocolSimWorld {
     /// The owner begins to copy its guest.
-    pub(super) fn pair(&mut self, process: DaemonPid, vm: VmId, op: OpId, to: Owner, generation: Generation) {
+    pub(super) fn pair(&mut self, process: SimDaemonId, vm: VmId, op: OpId, to: Owner, generation: Generation) {
         self.connect(process, vm, op, to, generation);
         let Some(actor) = self.actor(process, vm) else { return };
         actor.lockstep = SimLockstepPairState::default();
@@ -89,7 +89,7 @@ impl ProtocolSimWorld {
     }
 
     /// The secondary's standby is ready; start holding output.
-    pub(super) fn begin_epochs(&mut self, process: DaemonPid, vm: VmId, session: u64) {
+    pub(super) fn begin_epochs(&mut self, process: SimDaemonId, vm: VmId, session: u64) {
         let Some(actor) = self.actor(process, vm) else { return };
         if actor.lockstep.kept {
             if !std::mem::replace(&mut actor.lockstep.ready, true) {
@@ -107,7 +107,7 @@ impl ProtocolSimWorld {
     }
 
     /// The guest's output belongs to the first epoch of a new session from here on. `false`: its machine has ended.
-    pub(super) fn restart_hold(&mut self, process: DaemonPid, vm: VmId) -> bool {
+    pub(super) fn restart_hold(&mut self, process: SimDaemonId, vm: VmId) -> bool {
         self.flush(process, vm);
         let session = self.actor(process, vm).and_then(|actor| actor.session);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return false };
@@ -118,13 +118,13 @@ impl ProtocolSimWorld {
         true
     }
 
-    pub(super) fn next_epoch(&mut self, process: DaemonPid, vm: VmId, session: u64) {
+    pub(super) fn next_epoch(&mut self, process: SimDaemonId, vm: VmId, session: u64) {
         let pause = self.random_delay(EPOCH_MS.0, EPOCH_MS.1);
-        self.schedule_task(process, pause, DaemonTask::Epoch { vm, session });
+        self.schedule_task(process, pause, SimDaemonTask::Epoch { vm, session });
     }
 
     /// Takes a checkpoint and seals the output sent so far with it.
-    pub(super) fn epoch(&mut self, process: DaemonPid, vm: VmId, session: u64) {
+    pub(super) fn epoch(&mut self, process: SimDaemonId, vm: VmId, session: u64) {
         self.flush(process, vm);
         let (clocks, control) = (self.clocks(process.node), self.settings.control);
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
@@ -143,15 +143,20 @@ impl ProtocolSimWorld {
         hold.epoch += 1;
         machine.fence.note_request(VmEffectTicket(EPOCH_TICKET_BASE + epoch), clocks);
         self.halt_if_wanted(process, vm, session);
-        self.send(session, SessionSide::Target, STREAMS, LinkMessage::Epoch { epoch, guest: Box::new(guest) });
-        self.schedule_task(process, PEER_TIMEOUT_MS, DaemonTask::EpochLate { vm, session, epoch });
+        self.send(
+            session,
+            SimReplicationSide::Target,
+            STREAMS,
+            SimReplicationMessage::Epoch { epoch, guest: Box::new(guest) },
+        );
+        self.schedule_task(process, PEER_TIMEOUT_MS, SimDaemonTask::EpochLate { vm, session, epoch });
         if self.settings.control == Some(ProtocolNegativeControl::ReleaseBeforeAcknowledged) {
             self.release_epoch(process, vm, epoch);
         }
     }
 
     /// The deadline for an epoch's acknowledgement has passed.
-    pub(super) fn epoch_late(&mut self, process: DaemonPid, vm: VmId, session: u64, epoch: u64) {
+    pub(super) fn epoch_late(&mut self, process: SimDaemonId, vm: VmId, session: u64, epoch: u64) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         if actor.lockstep.acknowledged >= epoch || actor.lockstep.peer_lost {
@@ -171,28 +176,28 @@ impl ProtocolSimWorld {
     /// An epoch reaches the secondary.
     pub(super) fn receive_epoch(
         &mut self,
-        process: DaemonPid,
+        process: SimDaemonId,
         vm: VmId,
         session: u64,
         epoch: u64,
-        guest: GuestSnapshot,
+        guest: SimGuestMemoryImage,
     ) {
         let last = self.core_time(process.node);
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         (actor.lockstep.copy, actor.lockstep.handed, actor.lockstep.last) = (Some(guest), None, last);
-        self.send(session, SessionSide::Source, 0, LinkMessage::Acknowledged(epoch));
+        self.send(session, SimReplicationSide::Source, 0, SimReplicationMessage::Acknowledged(epoch));
         self.note_owner_alive(process, vm, session);
     }
 
     /// The secondary received something from the owner.
-    pub(super) fn note_owner_alive(&mut self, process: DaemonPid, vm: VmId, session: u64) {
+    pub(super) fn note_owner_alive(&mut self, process: SimDaemonId, vm: VmId, session: u64) {
         let now = self.now;
         self.actor(process, vm).into_iter().for_each(|actor| actor.lockstep.owner_seen = now);
-        self.schedule_task(process, PEER_TIMEOUT_MS, DaemonTask::CheckOwner { vm, session });
+        self.schedule_task(process, PEER_TIMEOUT_MS, SimDaemonTask::CheckOwner { vm, session });
     }
 
     /// The secondary checks when it last heard from the owner.
-    pub(super) fn check_owner(&mut self, process: DaemonPid, vm: VmId, session: u64) {
+    pub(super) fn check_owner(&mut self, process: SimDaemonId, vm: VmId, session: u64) {
         let now = self.now;
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         if now >= actor.lockstep.owner_seen + PEER_TIMEOUT_MS {
@@ -201,7 +206,7 @@ impl ProtocolSimWorld {
     }
 
     /// From here on the secondary acknowledges nothing.
-    pub(super) fn owner_lost(&mut self, process: DaemonPid, vm: VmId, reason: &str) {
+    pub(super) fn owner_lost(&mut self, process: SimDaemonId, vm: VmId, reason: &str) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         actor.lockstep.peer_lost = true;
         let last = actor.lockstep.last;
@@ -214,7 +219,7 @@ impl ProtocolSimWorld {
     }
 
     /// The secondary has this epoch.
-    pub(super) fn on_ack(&mut self, process: DaemonPid, vm: VmId, session: u64, epoch: u64) {
+    pub(super) fn on_ack(&mut self, process: SimDaemonId, vm: VmId, session: u64, epoch: u64) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         actor.lockstep.acknowledged = epoch;
         if actor.regroup.halted {
@@ -235,14 +240,14 @@ impl ProtocolSimWorld {
     }
 
     /// Releases output up to this epoch if the fence still accepts it, after a delay that is long on a busy host.
-    fn release_epoch(&mut self, process: DaemonPid, vm: VmId, epoch: u64) {
+    fn release_epoch(&mut self, process: SimDaemonId, vm: VmId, epoch: u64) {
         let busy = self.should_fail(300);
         let (clocks, delay) = (self.clocks(process.node), self.random_delay(0, if busy { PAIR_FENCE_MS } else { 3 }));
         let Some(actor) = self.actor(process, vm) else { return };
         let (session, Some(machine)) = (actor.session, actor.machine.as_mut()) else { return };
         if machine.fence.unlock(VmEffectTicket(EPOCH_TICKET_BASE + epoch), clocks) {
             let machine = machine.serial;
-            self.schedule_task(process, delay, DaemonTask::ReleaseOutput { vm, machine, session, epoch });
+            self.schedule_task(process, delay, SimDaemonTask::ReleaseOutput { vm, machine, session, epoch });
             if busy && self.should_fail(self.profile.targeted) {
                 // Make the secondary lose the owner while released output is in flight.
                 session.into_iter().for_each(|id| self.sever(id, None));
@@ -251,7 +256,7 @@ impl ProtocolSimWorld {
     }
 
     /// The guest stalls until some output is released.
-    pub(super) fn output_is_full(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn output_is_full(&mut self, process: SimDaemonId, vm: VmId) {
         self.outcome.milestones.reach(ProtocolSimMilestone::OutputWasFull);
         if self.settings.control == Some(ProtocolNegativeControl::ReleaseWhenFull) {
             self.release_output(process, vm, u64::MAX);
@@ -259,7 +264,7 @@ impl ProtocolSimWorld {
     }
 
     /// Announces the VM to the bridges. In lockstep this is held like guest frames.
-    pub(super) fn announce(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn announce(&mut self, process: SimDaemonId, vm: VmId) {
         let waits = self.settings.control != Some(ProtocolNegativeControl::AnnouncementNotHeld);
         match self.machine(process, vm).and_then(|machine| machine.hold.as_mut()) {
             Some(hold) if waits => hold.announcement = Some(hold.epoch),
@@ -267,7 +272,7 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn release_output(&mut self, process: DaemonPid, vm: VmId, epoch: u64) {
+    pub(super) fn release_output(&mut self, process: SimDaemonId, vm: VmId, epoch: u64) {
         let open = self.machine(process, vm).filter(|machine| machine.gate.is_some());
         if open.and_then(|machine| machine.hold.as_mut()?.announcement.take_if(|of| *of <= epoch)).is_some() {
             self.check_announcement(process, vm);
@@ -303,7 +308,7 @@ impl ProtocolSimWorld {
     }
 
     /// It is committed that the secondary protects the guest.
-    pub(super) fn on_protected(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
+    pub(super) fn on_protected(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         self.outcome.protected += 1;
         let Some(actor) = self.actor(process, vm) else { return };
         if let Some(machine) = &mut actor.machine {
@@ -317,7 +322,7 @@ impl ProtocolSimWorld {
     }
 
     /// The end of the pair is committed. Output flows again once a confirmation unlocks the fence.
-    pub(super) fn unpair(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
+    pub(super) fn unpair(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         self.disconnect(process, vm, "the owner continues without a secondary");
         let Some(actor) = self.actor(process, vm) else { return };
         actor.lockstep = SimLockstepPairState::default();
@@ -327,11 +332,11 @@ impl ProtocolSimWorld {
         if machine.hold.is_some() {
             self.confirm_unpaired(process, vm);
         } else {
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), ProtocolSimQemuEvent::OutputReleased);
         }
     }
 
-    fn confirm_unpaired(&mut self, process: DaemonPid, vm: VmId) {
+    fn confirm_unpaired(&mut self, process: SimDaemonId, vm: VmId) {
         let ticket = VmEffectTicket(UNPAIRED_TICKET_BASE + self.serial());
         if let Some(daemon) = self.daemon(process) {
             daemon.reads.push(PendingRaftRead { vm, ticket, reached: None });
@@ -340,7 +345,7 @@ impl ProtocolSimWorld {
     }
 
     /// Returns true if the ticket was a request to release output without a secondary.
-    pub(super) fn on_unpaired_reply(&mut self, process: DaemonPid, vm: VmId, ticket: VmEffectTicket) -> bool {
+    pub(super) fn on_unpaired_reply(&mut self, process: SimDaemonId, vm: VmId, ticket: VmEffectTicket) -> bool {
         if ticket.0 < UNPAIRED_TICKET_BASE {
             return false;
         }
@@ -348,7 +353,7 @@ impl ProtocolSimWorld {
         let session = self.actor(process, vm).and_then(|actor| actor.session);
         if session.is_some_and(|id| self.sessions.get(&id).is_some_and(|session| session.pair)) {
             // The output is now held for a new secondary.
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), ProtocolSimQemuEvent::OutputReleased);
             return true;
         }
         let Some(machine) = self.machine(process, vm) else { return true };
@@ -357,7 +362,7 @@ impl ProtocolSimWorld {
             if let Some(machine) = self.machine(process, vm) {
                 machine.hold = None;
             }
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), ProtocolSimQemuEvent::OutputReleased);
         } else {
             self.confirm_unpaired(process, vm);
         }
@@ -365,19 +370,19 @@ impl ProtocolSimWorld {
     }
 
     /// Hands the guest to the secondary, which gets the message or times out.
-    pub(super) fn hand_off(&mut self, process: DaemonPid, vm: VmId, reason: String) {
+    pub(super) fn hand_off(&mut self, process: SimDaemonId, vm: VmId, reason: String) {
         self.end_halt(process, vm);
         let Some(id) = self.actor(process, vm).and_then(|actor| actor.session.take()) else { return };
-        self.send(id, SessionSide::Target, STREAMS, LinkMessage::HandOff(reason));
+        self.send(id, SimReplicationSide::Target, STREAMS, SimReplicationMessage::HandOff(reason));
         self.sever_later(id, process);
     }
 
     /// The secondary stops accepting epochs and loads the last complete one into its standby.
-    pub(super) fn close_copy(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn close_copy(&mut self, process: SimDaemonId, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         actor.lockstep.peer_lost = true;
         if let (Some(machine), Some(copy)) = (&mut actor.machine, &actor.lockstep.copy) {
-            machine.guest = GuestSnapshot { device: 0, ..copy.clone() };
+            machine.guest = SimGuestMemoryImage { device: 0, ..copy.clone() };
             actor.device = Some(copy.device);
         }
     }
@@ -396,7 +401,7 @@ impl ProtocolSimWorld {
             runs && vm.protection == Protection::Lockstep
                 && wants_one
                 && vm.successor.is_none()
-                && vm.desired == DesiredState::Running
+                && vm.desired == DesiredVmState::Running
         };
         let unpaired = state.vms.values().find(unpaired).map(|vm| (vm.id, vm.generation));
         let (Some((vm, expect)), Some(_)) = (unpaired, &self.nodes[candidate].daemon) else { return };

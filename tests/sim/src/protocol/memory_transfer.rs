@@ -5,9 +5,9 @@ use pollux_vm::{VmEvent, events_and_effects::PrecopyRoundReport};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, MachineEvent, ProtocolSimEvent},
-    guest::{SimMachine, page_numbers},
-    link::{LinkMessage, STREAMS, SessionSide},
+    events::{ProtocolSimEvent, ProtocolSimQemuEvent, SimDaemonId, SimDaemonTask},
+    guest::{ProtocolSimQemu, page_numbers},
+    replication_link_model::{STREAMS, SimReplicationMessage, SimReplicationSide},
     world::ProtocolSimWorld,
 };
 
@@ -29,7 +29,7 @@ impl ProtocolSimWorld {
             }
             let others: Vec<usize> = (0..self.random_delay(0, 3)).map(|_| self.rng.index(1 << 16)).collect();
             let mut version = self.version;
-            let runs = |machine: &&mut SimMachine| machine.is_running() && !machine.is_full();
+            let runs = |machine: &&mut ProtocolSimQemu| machine.is_running() && !machine.is_full();
             let Some(machine) = self.machine(process, vm).filter(runs) else { continue };
             machine.count(&others, &mut version);
             self.version = version;
@@ -38,7 +38,7 @@ impl ProtocolSimWorld {
     }
 
     /// Passes the guest's queued frames through gate and fence, unless the process is stopped.
-    pub(super) fn flush(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn flush(&mut self, process: SimDaemonId, vm: VmId) {
         let clocks = self.clocks(process.node);
         let leaky = self.settings.control == Some(ProtocolNegativeControl::NothingHeld);
         let Some(daemon) = self.daemon(process).filter(|daemon| daemon.stopped.is_none()) else { return };
@@ -62,7 +62,7 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn send_round(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn send_round(&mut self, process: SimDaemonId, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         let pages = std::mem::take(&mut actor.pending);
         let Some(session) = actor.session else { return };
@@ -72,15 +72,15 @@ impl ProtocolSimWorld {
             at += delay;
             let pages =
                 page_numbers(pages).filter(|page| page * PARTS / 64 == index).fold(0, |set, page| set | 1 << page);
-            self.schedule_task(process, at, DaemonTask::Send { vm, session, pages });
+            self.schedule_task(process, at, SimDaemonTask::Send { vm, session, pages });
         }
         let (pages, took_ms) = (u64::from(pages.count_ones()), at + 1);
         let report = PrecopyRoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms };
         let event = VmEvent::RoundDelivered(report);
-        self.schedule_task(process, took_ms, DaemonTask::Session { vm, session, event });
+        self.schedule_task(process, took_ms, SimDaemonTask::Session { vm, session, event });
     }
 
-    pub(super) fn send_pages(&mut self, process: DaemonPid, vm: VmId, session: u64, pages: u64) {
+    pub(super) fn send_pages(&mut self, process: SimDaemonId, vm: VmId, session: u64, pages: u64) {
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         let Some(machine) = actor.machine.as_ref().filter(|machine| machine.alive()) else { return };
         let contents: Vec<(usize, u64)> = page_numbers(pages).map(|page| (page, machine.guest.pages[page])).collect();
@@ -92,11 +92,11 @@ impl ProtocolSimWorld {
             if let Some(session) = self.sessions.get_mut(&session) {
                 session.sent += 1;
             }
-            self.send(session, SessionSide::Target, stream, LinkMessage::Pages(batch));
+            self.send(session, SimReplicationSide::Target, stream, SimReplicationMessage::Pages(batch));
         }
     }
 
-    pub(super) fn scan(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn scan(&mut self, process: SimDaemonId, vm: VmId) {
         let forget = self.settings.control == Some(ProtocolNegativeControl::ForgetOnePage);
         let delay = self.random_delay(1, 4);
         let Some(actor) = self.actor(process, vm) else { return };
@@ -105,11 +105,11 @@ impl ProtocolSimWorld {
         actor.pending |= if forget { found & found.wrapping_sub(1) } else { found };
         let event = VmEvent::Scanned { pending_pages: actor.pending.count_ones().into() };
         if let Some(session) = actor.session {
-            self.schedule_task(process, delay, DaemonTask::Session { vm, session, event });
+            self.schedule_task(process, delay, SimDaemonTask::Session { vm, session, event });
         }
     }
 
-    pub(super) fn hand_over(&mut self, process: DaemonPid, vm: VmId, report: MigrationReport) {
+    pub(super) fn hand_over(&mut self, process: SimDaemonId, vm: VmId, report: MigrationReport) {
         let fails = self.should_fail(self.profile.fail_hand_over);
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(machine) = actor.machine.as_mut() else { return };
@@ -124,15 +124,20 @@ impl ProtocolSimWorld {
         let device = machine.guest.device;
         self.send_pages(process, vm, session, pages);
         let frames = self.sessions.get(&session).map(|session| session.sent).unwrap_or_default();
-        self.send(session, SessionSide::Target, STREAMS, LinkMessage::Complete { frames, device, report });
+        self.send(
+            session,
+            SimReplicationSide::Target,
+            STREAMS,
+            SimReplicationMessage::Complete { frames, device, report },
+        );
         let (op, up_ms) = (self.sessions.get(&session).map(|session| session.op), self.log.up_ms(self.now));
         self.oracle.handed.extend(op.map(|op| (op, up_ms)));
-        self.schedule_machine(process, vm, (0, 20), MachineEvent::HandedOver);
+        self.schedule_machine(process, vm, (0, 20), ProtocolSimQemuEvent::HandedOver);
         self.target_migration(vm);
         self.target_node(vm, process.node);
     }
 
-    pub(super) fn receive_pages(&mut self, process: DaemonPid, id: u64, pages: &[(usize, u64)]) {
+    pub(super) fn receive_pages(&mut self, process: SimDaemonId, id: u64, pages: &[(usize, u64)]) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.received += 1;
         let (vm, named) = (session.vm, (session.op, session.from, session.generation));
@@ -149,14 +154,14 @@ impl ProtocolSimWorld {
         self.all_received(process, id);
     }
 
-    pub(super) fn receive_complete(&mut self, process: DaemonPid, id: u64, complete: (u64, u64, MigrationReport)) {
+    pub(super) fn receive_complete(&mut self, process: SimDaemonId, id: u64, complete: (u64, u64, MigrationReport)) {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.complete = Some(complete);
         }
         self.all_received(process, id);
     }
 
-    fn all_received(&mut self, process: DaemonPid, id: u64) {
+    fn all_received(&mut self, process: SimDaemonId, id: u64) {
         let at = self.core_time(process.node);
         let Some(session) = self.sessions.get(&id) else { return };
         let Some((frames, device, report)) = session.complete.clone() else { return };

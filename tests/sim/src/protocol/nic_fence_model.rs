@@ -12,7 +12,7 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask},
+    events::{SimDaemonId, SimDaemonTask},
     world::ProtocolSimWorld,
 };
 
@@ -131,7 +131,7 @@ impl ProtocolSimWorld {
     }
 
     /// The log is about to be asked.
-    pub(super) fn note_request(&mut self, process: DaemonPid, vm: VmId, request: VmEffectTicket) {
+    pub(super) fn note_request(&mut self, process: SimDaemonId, vm: VmId, request: VmEffectTicket) {
         let clocks = self.clocks(process.node);
         if let Some(machine) = self.machine(process, vm) {
             machine.fence.note_request(request, clocks);
@@ -139,7 +139,7 @@ impl ProtocolSimWorld {
     }
 
     /// Unlocks the fence with the reply that confirmed the core's ownership.
-    pub(super) fn unlock(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn unlock(&mut self, process: SimDaemonId, vm: VmId) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
         if let (Some(machine), Some(proof)) = (&mut actor.machine, actor.core.confirming_ticket()) {
@@ -148,27 +148,27 @@ impl ProtocolSimWorld {
     }
 
     /// Starts or stops renewals to match the core's gate. `resumed`: the guest has just been resumed.
-    pub(super) fn start_or_end_renewal(&mut self, process: DaemonPid, vm: VmId, resumed: bool) {
+    pub(super) fn start_or_end_renewal(&mut self, process: SimDaemonId, vm: VmId, resumed: bool) {
         let serial = self.serial();
         let Some(actor) = self.actor(process, vm) else { return };
         match actor.core.gate() {
             Some(_) if resumed => {
                 actor.renewal = Some(serial);
-                self.schedule_task(process, 0, DaemonTask::RenewFence { vm, renewal: serial });
+                self.schedule_task(process, 0, SimDaemonTask::RenewFence { vm, renewal: serial });
             }
             Some(_) => {}
             None => actor.renewal = None,
         }
     }
 
-    pub(super) fn on_renewal_due(&mut self, process: DaemonPid, vm: VmId, renewal: u64) {
+    pub(super) fn on_renewal_due(&mut self, process: SimDaemonId, vm: VmId, renewal: u64) {
         if self.actor(process, vm).is_some_and(|actor| actor.renewal == Some(renewal)) {
-            self.schedule_task(process, RENEW_MS, DaemonTask::RenewFence { vm, renewal });
+            self.schedule_task(process, RENEW_MS, SimDaemonTask::RenewFence { vm, renewal });
             self.renew_fence(process, vm);
         }
     }
 
-    pub(super) fn renew_fence(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn renew_fence(&mut self, process: SimDaemonId, vm: VmId) {
         let (clocks, unasked) =
             (self.clocks(process.node), self.settings.control == Some(ProtocolNegativeControl::LeaseUnasked));
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.core.gate().is_some()) else { return };

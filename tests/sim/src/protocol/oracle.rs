@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, OpId, Owner, VmId},
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase, VmStopCause},
 };
 
 use super::{
     Time,
-    events::DaemonPid,
-    guest::{GuestSnapshot, MachineState, SimGuestAckFrame, SimMachine},
+    events::SimDaemonId,
+    guest::{ProtocolSimQemu, ProtocolSimQemuState, SimGuestAckFrame, SimGuestMemoryImage},
     milestone::ProtocolSimMilestone,
     world::ProtocolSimWorld,
 };
@@ -25,9 +25,9 @@ pub(super) struct SafetyOracle {
     /// Per VM when it was last acknowledged.
     pub(super) served: BTreeMap<VmId, Time>,
     /// Per VM, the guest as of its last pause for a migration.
-    pub(super) paused: BTreeMap<VmId, GuestSnapshot>,
+    pub(super) paused: BTreeMap<VmId, SimGuestMemoryImage>,
     /// Per VM the copy of the owner from whom its secondary took it over last.
-    pub(super) kept: BTreeMap<VmId, GuestSnapshot>,
+    pub(super) kept: BTreeMap<VmId, SimGuestMemoryImage>,
     /// Boots that have run; never two under one claim.
     booted: BTreeSet<(VmId, u64)>,
     /// Generations under which a frame reached the client.
@@ -50,8 +50,8 @@ pub(super) struct SafetyOracle {
 }
 
 impl SafetyOracle {
-    pub(super) fn note_desired(&mut self, vm: VmId, desired: DesiredState) {
-        if desired != DesiredState::Running {
+    pub(super) fn note_desired(&mut self, vm: VmId, desired: DesiredVmState) {
+        if desired != DesiredVmState::Running {
             self.unwanted.insert(vm);
         }
     }
@@ -106,7 +106,7 @@ impl ProtocolSimWorld {
     }
 
     /// Checks a core's decision to resume its guest.
-    pub(super) fn check_resume(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
+    pub(super) fn check_resume(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
@@ -151,14 +151,14 @@ impl ProtocolSimWorld {
     }
 
     /// Checks a core's decision to discard a machine.
-    pub(super) fn check_discard(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn check_discard(&mut self, process: SimDaemonId, vm: VmId) {
         self.check_last_copy(process, vm);
         let phase = self.log.state.vms.get(&vm).map(|vm| vm.phase.clone());
         let Some(daemon) = self.daemon(process) else { return };
         let identity = daemon.identity;
         let machine = daemon.actors.get(&vm).and_then(|actor| actor.machine.as_ref());
         let Some(machine) = machine.filter(|machine| machine.alive() && machine.has_run) else { return };
-        let off = machine.state == MachineState::Off;
+        let off = machine.state == ProtocolSimQemuState::Off;
         let Some(phase) = phase else { return };
         if phase.owner() == identity {
             self.violate(format!("{vm} is killed on its owner {identity:?} (off: {off}) before the commit (rule 1)"));
@@ -169,21 +169,21 @@ impl ProtocolSimWorld {
     }
 
     /// Checks that the stated cause of a release is true.
-    pub(super) fn check_release(&mut self, before: &ClusterState, vm: VmId, by: NodeId, cause: &StopCause) {
+    pub(super) fn check_release(&mut self, before: &ClusterState, vm: VmId, by: NodeId, cause: &VmStopCause) {
         let owner = before.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let Some(owner) = owner else { return };
         let host = &self.nodes[self.node_index(owner.node)];
         let daemon = host.daemon.as_ref().filter(|daemon| daemon.identity == Some(owner));
-        let machine: Option<&SimMachine> = daemon.and_then(|daemon| daemon.actors.get(&vm)?.machine.as_ref());
+        let machine: Option<&ProtocolSimQemu> = daemon.and_then(|daemon| daemon.actors.get(&vm)?.machine.as_ref());
         let runs = machine.is_some_and(|machine| {
-            matches!(machine.state, MachineState::Running | MachineState::Paused) && machine.has_run
+            matches!(machine.state, ProtocolSimQemuState::Running | ProtocolSimQemuState::Paused) && machine.has_run
         });
         let current = before.nodes.get(&by).map(|node| node.incarnation);
         let is_false = match cause {
-            StopCause::DaemonEnded => owner.node != by || current <= Some(owner.incarnation),
-            StopCause::Operator => !self.oracle.unwanted.contains(&vm),
-            StopCause::GuestPowerOff | StopCause::QemuEnded(_) | StopCause::StartFailed(_) => runs,
-            StopCause::New | StopCause::HostLost(_) => true,
+            VmStopCause::DaemonEnded => owner.node != by || current <= Some(owner.incarnation),
+            VmStopCause::Operator => !self.oracle.unwanted.contains(&vm),
+            VmStopCause::GuestPowerOff | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) => runs,
+            VmStopCause::New | VmStopCause::HostLost(_) => true,
         };
         if is_false {
             self.violate(format!("{vm} was given up by {by} because of {cause:?}, which is not true (rule 1)"));
@@ -206,7 +206,7 @@ impl ProtocolSimWorld {
     }
 
     /// An announcement leaves a gate.
-    pub(super) fn check_announcement(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn check_announcement(&mut self, process: SimDaemonId, vm: VmId) {
         let owner = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let clocks = self.clocks(process.node);
         let Some(daemon) = self.daemon(process) else { return };

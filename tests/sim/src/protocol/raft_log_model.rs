@@ -6,13 +6,13 @@ use pollux_state::{
     ClusterState, Command, Outcome, Proposal, VmCommand,
     id::{OpId, VmId},
     invariant,
-    vm::{DesiredState, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase},
 };
 use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     Time,
-    events::{DaemonPid, DaemonTask, ProtocolSimEvent, SimInstant},
+    events::{ProtocolSimEvent, SimDaemonId, SimDaemonTask, SimInstant},
     lease::SimLeaderLeaseTable,
     world::{PendingProposal, PendingRaftRead, ProtocolSimWorld},
 };
@@ -67,7 +67,7 @@ impl SimReplicatedLog {
 
 impl ProtocolSimWorld {
     /// Submits a proposal of a core or the daemon, and retries until it gets a reply.
-    pub(super) fn propose(&mut self, process: DaemonPid, about: Option<(VmId, VmEffectTicket)>, command: Command) {
+    pub(super) fn propose(&mut self, process: SimDaemonId, about: Option<(VmId, VmEffectTicket)>, command: Command) {
         let id = OpId(self.rng.bytes());
         let at = self.now;
         if let Some((vm, ticket)) = about {
@@ -80,12 +80,12 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn send_proposal(&mut self, process: DaemonPid, id: OpId) {
+    pub(super) fn send_proposal(&mut self, process: SimDaemonId, id: OpId) {
         let by = self.nodes[process.node].id;
         let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
         let proposal = Proposal { user: None, id, by, at: open.at, command: open.command.clone() };
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
-        self.schedule_task(process, timeout, DaemonTask::Retry { id });
+        self.schedule_task(process, timeout, SimDaemonTask::Retry { id });
         if self.should_fail(self.profile.lose) {
             self.trace_line(format_args!("a proposal of {by} is lost"));
             return;
@@ -99,7 +99,7 @@ impl ProtocolSimWorld {
         if self.should_fail(self.profile.delay) { self.random_delay(50, 1_500) } else { self.random_delay(1, 5) }
     }
 
-    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<DaemonPid>) {
+    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<SimDaemonId>) {
         if self.log.down || !self.nodes[sender].has_quorum {
             return;
         }
@@ -114,7 +114,7 @@ impl ProtocolSimWorld {
             self.trace_line(format_args!("the reply is lost"));
         } else {
             let delay = self.random_delay(1, 5);
-            self.schedule_task(process, delay, DaemonTask::ProposalReply { id, about, applied });
+            self.schedule_task(process, delay, SimDaemonTask::ProposalReply { id, about, applied });
         }
     }
 
@@ -158,8 +158,8 @@ impl ProtocolSimWorld {
         match command {
             VmCommand::Release { vm, cause, .. } => self.check_release(before, *vm, proposal.by, cause),
             VmCommand::SetDesired { vm, desired, .. } => self.oracle.note_desired(*vm, *desired),
-            VmCommand::Reboot { vm, force } => self.oracle.note_desired(*vm, DesiredState::Stopped { force: *force }),
-            VmCommand::Hung { vm, .. } => self.oracle.note_desired(*vm, DesiredState::Stopped { force: true }),
+            VmCommand::Reboot { vm, force } => self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: *force }),
+            VmCommand::Hung { vm, .. } => self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: true }),
             VmCommand::Arrived { .. } => self.outcome.migrations += 1,
             VmCommand::GiveBack { vm, .. } => self.check_hand_back(before, *vm),
             VmCommand::Paired { vm, op, .. } => self.check_copy(*vm, *op),
@@ -172,7 +172,7 @@ impl ProtocolSimWorld {
             }
             VmCommand::ReleaseLost { vm, .. } => {
                 self.outcome.released_lost += 1;
-                self.oracle.note_desired(*vm, DesiredState::Stopped { force: false });
+                self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: false });
             }
             VmCommand::Claim { vm, .. } => {
                 let restarted =
@@ -202,7 +202,7 @@ impl ProtocolSimWorld {
 
     pub(super) fn on_proposal_reply(
         &mut self,
-        process: DaemonPid,
+        process: SimDaemonId,
         id: OpId,
         about: Option<(VmId, VmEffectTicket)>,
         applied: pollux_state::AppliedEntry,
@@ -233,13 +233,13 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn send_read(&mut self, process: DaemonPid, vm: VmId, ticket: VmEffectTicket) {
+    pub(super) fn send_read(&mut self, process: SimDaemonId, vm: VmId, ticket: VmEffectTicket) {
         let waits = |read: &PendingRaftRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
         if !self.daemon(process).is_some_and(|daemon| daemon.reads.iter().any(waits)) {
             return;
         }
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
-        self.schedule_task(process, timeout, DaemonTask::ReadRetry { vm, ticket });
+        self.schedule_task(process, timeout, SimDaemonTask::ReadRetry { vm, ticket });
         self.note_request(process, vm, ticket);
         if self.should_fail(self.profile.lose) {
             return;
@@ -249,17 +249,17 @@ impl ProtocolSimWorld {
         self.schedule(delay, ProtocolSimEvent::ReadAtLeader { from: process, vm, ticket, began });
     }
 
-    pub(super) fn read_at_leader(&mut self, from: DaemonPid, vm: VmId, ticket: VmEffectTicket, began: SimInstant) {
+    pub(super) fn read_at_leader(&mut self, from: SimDaemonId, vm: VmId, ticket: VmEffectTicket, began: SimInstant) {
         if self.log.down || !self.nodes[from.node].has_quorum || !self.try_reply(from.node) {
             return;
         }
         let (delay, index) = (self.random_delay(1, 5), self.log.index());
-        self.schedule_task(from, delay, DaemonTask::ReadReply { vm, ticket, began, index });
+        self.schedule_task(from, delay, SimDaemonTask::ReadReply { vm, ticket, began, index });
     }
 
     pub(super) fn on_read_reply(
         &mut self,
-        process: DaemonPid,
+        process: SimDaemonId,
         vm: VmId,
         ticket: VmEffectTicket,
         began: SimInstant,
@@ -275,7 +275,7 @@ impl ProtocolSimWorld {
     }
 
     /// Notifies cores of completed reads whose index has been applied.
-    pub(super) fn finish_reads(&mut self, process: DaemonPid) {
+    pub(super) fn finish_reads(&mut self, process: SimDaemonId) {
         loop {
             let applied = self.nodes[process.node].applied;
             let Some(daemon) = self.daemon(process) else { return };
@@ -295,13 +295,13 @@ impl ProtocolSimWorld {
     }
 
     /// Schedules an apply if the node is behind.
-    pub(super) fn schedule_apply(&mut self, process: DaemonPid) {
+    pub(super) fn schedule_apply(&mut self, process: SimDaemonId) {
         let node = &self.nodes[process.node];
         let behind = node.applied < self.log.index();
         let lazy = node.lazy && !self.faults_over;
         let Some(daemon) = self.daemon(process).filter(|daemon| behind && !daemon.applying) else { return };
         daemon.applying = true;
         let delay = if lazy { self.random_delay(20, 400) } else { self.random_delay(1, 6) };
-        self.schedule_task(process, delay, DaemonTask::Apply);
+        self.schedule_task(process, delay, SimDaemonTask::Apply);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pollux_state::{
     ApplySafetyChecks, Command,
     id::ClusterId,
-    vm::{DesiredState, Protection, VmOwnershipPhase},
+    vm::{DesiredVmState, Protection, VmOwnershipPhase},
 };
 
 use super::{
@@ -207,7 +207,7 @@ impl ProtocolSimWorld {
         for vm in self.log.state.vms.values() {
             let served = self.oracle.served.get(&vm.id).is_some_and(|at| self.now - at <= SERVED_MS);
             match (&vm.phase, vm.desired) {
-                (VmOwnershipPhase::Running { .. }, DesiredState::Running) if served => {
+                (VmOwnershipPhase::Running { .. }, DesiredVmState::Running) if served => {
                     let protects = vm.pair.as_ref().is_some_and(|pair| pair.protects);
                     if protects != (vm.protection == Protection::Lockstep) {
                         return Some(format!("{} should be {:?}, and its pair is {:?}", vm.id, vm.protection, vm.pair));
@@ -219,7 +219,7 @@ impl ProtocolSimWorld {
                         return Some(format!("the owner of {} has not committed to a lease", vm.id));
                     }
                 }
-                (VmOwnershipPhase::Stopped { .. }, DesiredState::Stopped { .. }) => {}
+                (VmOwnershipPhase::Stopped { .. }, DesiredVmState::Stopped { .. }) => {}
                 (phase, desired) => {
                     return Some(format!("{} is {phase}, wanted {desired:?}, served: {served}", vm.id));
                 }

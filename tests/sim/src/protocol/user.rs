@@ -4,7 +4,7 @@ use pollux_state::{
     Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId},
     operation::MigrationOptions,
-    vm::{DesiredState, LockstepPolicy, Protection, Vm, VmOwnershipPhase, VmSpec},
+    vm::{DesiredVmState, LockstepPolicy, Protection, Vm, VmOwnershipPhase, VmSpec},
 };
 
 use crate::small_vm;
@@ -46,7 +46,7 @@ impl ProtocolSimWorld {
         }
         let vm = &vms[self.rng.index(vms.len())];
         let lacks_lockstep = self.profile.regroups && vm.protection != Protection::Lockstep;
-        let waits = self.profile.regroups && vm.desired == DesiredState::Running && !vm.has_synced_secondary();
+        let waits = self.profile.regroups && vm.desired == DesiredVmState::Running && !vm.has_synced_secondary();
         if waits && !lacks_lockstep && self.rng.chance(900) {
             return;
         }
@@ -87,11 +87,11 @@ impl ProtocolSimWorld {
             }
             (VmOwnershipPhase::Stopped { .. }, 0..60) => {
                 let home = self.pick_node();
-                set_desired(DesiredState::Running, Some(home).filter(|_| self.rng.chance(500)))
+                set_desired(DesiredVmState::Running, Some(home).filter(|_| self.rng.chance(500)))
             }
             (VmOwnershipPhase::Stopped { .. }, 60..65) => Some(Command::Vm(VmCommand::DeleteVm { vm: vm.id })),
-            (_, 75..85) => set_desired(DesiredState::Stopped { force: self.rng.chance(500) }, None),
-            (_, 85..95) => set_desired(DesiredState::Running, None),
+            (_, 75..85) => set_desired(DesiredVmState::Stopped { force: self.rng.chance(500) }, None),
+            (_, 85..95) => set_desired(DesiredVmState::Running, None),
             (VmOwnershipPhase::Running { .. }, 95..) => {
                 let force = self.rng.chance(500);
                 Some(VmCommand::Reboot { vm: vm.id, force }.into())
@@ -173,6 +173,6 @@ impl ProtocolSimWorld {
         self.created += 1;
         let autostart = self.rng.chance(700);
         let spec = VmSpec { autostart, ..small_vm(format!("vm-{}", self.created)) };
-        self.send_as_user(node, Command::CreateVm { spec, home, desired: DesiredState::Running });
+        self.send_as_user(node, Command::CreateVm { spec, home, desired: DesiredVmState::Running });
     }
 }

@@ -10,12 +10,12 @@ use pollux_vm::{VmActivity, VmEffect, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{DaemonPid, DaemonTask, MachineEvent},
-    guest::{MachineState, SimMachine},
-    link::LinkMessage,
+    events::{ProtocolSimQemuEvent, SimDaemonId, SimDaemonTask},
+    guest::{ProtocolSimQemu, ProtocolSimQemuState},
     lockstep::SimLockstepPairState,
     nic_fence_model::SimNicFence,
     raft_log_model::CommandOutcomeDisplay,
+    replication_link_model::SimReplicationMessage,
     world::{ProtocolSimWorld, SimDaemon, SimMigrationTargetRecord},
 };
 
@@ -41,7 +41,7 @@ impl fmt::Display for TraceEventDisplay<'_> {
 
 impl ProtocolSimWorld {
     /// Feeds one event to a core and executes the effects.
-    pub(super) fn notify(&mut self, process: DaemonPid, vm: VmId, event: VmEvent) {
+    pub(super) fn notify(&mut self, process: SimDaemonId, vm: VmId, event: VmEvent) {
         let node = self.nodes[process.node].id;
         let now = self.core_time(process.node);
         if self.actor(process, vm).is_none() {
@@ -72,17 +72,17 @@ impl ProtocolSimWorld {
         self.set_alarm(process, vm);
     }
 
-    fn set_alarm(&mut self, process: DaemonPid, vm: VmId) {
+    fn set_alarm(&mut self, process: SimDaemonId, vm: VmId) {
         let now = self.core_time(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(deadline) = actor.core.deadline() else { return };
         if actor.tick.is_none_or(|tick| deadline < tick || tick <= now) {
             actor.tick = Some(deadline);
-            self.schedule_task(process, deadline - now, DaemonTask::Tick(vm));
+            self.schedule_task(process, deadline - now, SimDaemonTask::Tick(vm));
         }
     }
 
-    fn execute(&mut self, process: DaemonPid, vm: VmId, effect: VmEffect) {
+    fn execute(&mut self, process: SimDaemonId, vm: VmId, effect: VmEffect) {
         match effect {
             VmEffect::Launch { standby, generation } => {
                 // Drop the kept guest before another guest of this VM runs here.
@@ -93,18 +93,18 @@ impl ProtocolSimWorld {
             }
             VmEffect::RestoreKept { .. } => self.restore_kept(process, vm),
             VmEffect::Keep { generation } => {
-                self.schedule_machine(process, vm, (1, 15), MachineEvent::Kept(generation))
+                self.schedule_machine(process, vm, (1, 15), ProtocolSimQemuEvent::Kept(generation))
             }
             VmEffect::Discard => self.discard(process, vm),
-            VmEffect::PowerButton => self.schedule_machine(process, vm, (1, 10), MachineEvent::Button),
-            VmEffect::FlushDisks => self.schedule_machine(process, vm, (1, 100), MachineEvent::Settled),
-            VmEffect::Pause => self.schedule_machine(process, vm, (1, 5), MachineEvent::Paused),
+            VmEffect::PowerButton => self.schedule_machine(process, vm, (1, 10), ProtocolSimQemuEvent::Button),
+            VmEffect::FlushDisks => self.schedule_machine(process, vm, (1, 100), ProtocolSimQemuEvent::Settled),
+            VmEffect::Pause => self.schedule_machine(process, vm, (1, 5), ProtocolSimQemuEvent::Paused),
             VmEffect::Resume { generation } => {
                 self.check_resume(process, vm, generation);
                 self.unlock(process, vm);
                 if let Some(machine) = self.machine(process, vm) {
                     (machine.gate, machine.has_sent) = (Some(generation), false);
-                    self.schedule_machine(process, vm, (0, 5), MachineEvent::Continue);
+                    self.schedule_machine(process, vm, (0, 5), ProtocolSimQemuEvent::Continue);
                 }
                 self.target_migration(vm);
             }
@@ -134,7 +134,7 @@ impl ProtocolSimWorld {
             VmEffect::SendRound { .. } => self.send_round(process, vm),
             VmEffect::Scan => self.scan(process, vm),
             VmEffect::HandOver { report } => {
-                self.schedule_machine(process, vm, (2, 15), MachineEvent::HandOver { report })
+                self.schedule_machine(process, vm, (2, 15), ProtocolSimQemuEvent::HandOver { report })
             }
             VmEffect::Disconnect { reason } => self.disconnect(process, vm, &reason),
             VmEffect::Admit { op, from, generation } => {
@@ -144,11 +144,11 @@ impl ProtocolSimWorld {
                     actor.device = None;
                 }
             }
-            VmEffect::Load => self.schedule_machine(process, vm, (3, 25), MachineEvent::Load),
+            VmEffect::Load => self.schedule_machine(process, vm, (3, 25), ProtocolSimQemuEvent::Load),
             // The record is durable only on completion; the host may die before.
             VmEffect::CommitToTakeOver { op } => {
                 let fails = self.should_fail(self.profile.fail_load);
-                self.schedule_machine(process, vm, (1, 12), MachineEvent::CommittedToTakeOver { op, fails });
+                self.schedule_machine(process, vm, (1, 12), ProtocolSimQemuEvent::CommittedToTakeOver { op, fails });
             }
             VmEffect::CommitToRun { op } => {
                 let fails = self.should_fail(self.profile.fail_load);
@@ -157,7 +157,7 @@ impl ProtocolSimWorld {
                 } else if let Some(machine) = self.machine(process, vm) {
                     machine.record_failed = true;
                 }
-                self.schedule_machine(process, vm, (0, 3), MachineEvent::CommittedToRun { fails });
+                self.schedule_machine(process, vm, (0, 3), ProtocolSimQemuEvent::CommittedToRun { fails });
             }
             VmEffect::Pair { op, to, generation } => self.pair(process, vm, op, to, generation),
             VmEffect::Protected { generation } => self.on_protected(process, vm, generation),
@@ -188,21 +188,27 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn record(&mut self, process: DaemonPid, vm: VmId, op: OpId, committed_to_run: bool) {
+    fn record(&mut self, process: SimDaemonId, vm: VmId, op: OpId, committed_to_run: bool) {
         let node = &mut self.nodes[process.node];
         let record =
             SimMigrationTargetRecord { op, committed_to_run, by: process.serial, boot: node.boot, clean_exit: false };
         node.records.insert(vm, record);
     }
 
-    pub(super) fn schedule_machine(&mut self, process: DaemonPid, vm: VmId, within: (Time, Time), work: MachineEvent) {
+    pub(super) fn schedule_machine(
+        &mut self,
+        process: SimDaemonId,
+        vm: VmId,
+        within: (Time, Time),
+        work: ProtocolSimQemuEvent,
+    ) {
         let delay = self.random_delay(within.0, within.1);
         if let Some(machine) = self.machine(process, vm).map(|machine| machine.serial) {
-            self.schedule_task(process, delay, DaemonTask::Machine { vm, machine, work });
+            self.schedule_task(process, delay, SimDaemonTask::Machine { vm, machine, work });
         }
     }
 
-    pub(super) fn launch(&mut self, process: DaemonPid, vm: VmId, boot: Option<u64>) {
+    pub(super) fn launch(&mut self, process: SimDaemonId, vm: VmId, boot: Option<u64>) {
         let serial = self.serial();
         let fails = self.should_fail(self.profile.fail_launch);
         let fence = SimNicFence::locked(self.clocks(process.node), self.settings.control);
@@ -210,15 +216,20 @@ impl ProtocolSimWorld {
         if actor.machine.is_some() {
             return self.violate(format!("{vm} gets a second machine beside the first (rule 18)"));
         }
-        actor.machine = Some(SimMachine::new(serial, boot, fence));
+        actor.machine = Some(ProtocolSimQemu::new(serial, boot, fence));
         actor.restored = false;
-        self.schedule_machine(process, vm, (3, 30), if fails { MachineEvent::Failed } else { MachineEvent::Launched });
+        self.schedule_machine(
+            process,
+            vm,
+            (3, 30),
+            if fails { ProtocolSimQemuEvent::Failed } else { ProtocolSimQemuEvent::Launched },
+        );
         self.process_greetings(process);
     }
 
-    fn discard(&mut self, process: DaemonPid, vm: VmId) {
+    fn discard(&mut self, process: SimDaemonId, vm: VmId) {
         self.check_discard(process, vm);
-        self.end_succession(process, vm, LinkMessage::Abandon("the machine is being ended".into()));
+        self.end_succession(process, vm, SimReplicationMessage::Abandon("the machine is being ended".into()));
         self.end_halt(process, vm);
         let delay = self.random_delay(1, 10);
         let Some(actor) = self.actor(process, vm) else { return };
@@ -235,10 +246,10 @@ impl ProtocolSimWorld {
         }
         let Some(actor) = self.actor(process, vm) else { return };
         let machine = actor.machine.as_ref().map(|machine| machine.serial);
-        self.schedule_task(process, delay, DaemonTask::Gone { vm, machine });
+        self.schedule_task(process, delay, SimDaemonTask::Gone { vm, machine });
     }
 
-    pub(super) fn on_machine_gone(&mut self, process: DaemonPid, vm: VmId, machine: Option<u64>) {
+    pub(super) fn on_machine_gone(&mut self, process: SimDaemonId, vm: VmId, machine: Option<u64>) {
         let Some(actor) = self.actor(process, vm) else { return };
         if actor.machine.as_ref().map(|machine| machine.serial) != machine {
             return self.violate(format!("{vm} got a machine while the one before was being ended (rule 18)"));
@@ -248,91 +259,93 @@ impl ProtocolSimWorld {
     }
 
     /// Handles an event of a machine or its driver.
-    pub(super) fn on_machine_event(&mut self, process: DaemonPid, vm: VmId, serial: u64, work: MachineEvent) {
+    pub(super) fn on_machine_event(&mut self, process: SimDaemonId, vm: VmId, serial: u64, work: ProtocolSimQemuEvent) {
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.serial == serial) else { return };
         let dead = !machine.alive();
-        if matches!(work, MachineEvent::Launched | MachineEvent::Ended)
+        if matches!(work, ProtocolSimQemuEvent::Launched | ProtocolSimQemuEvent::Ended)
             && self.settings.control != Some(ProtocolNegativeControl::OldGuestsGoOn)
         {
             // The kept guest is now used up. After a failed launch it stays for a retry.
             self.nodes[process.node].kept.remove(&vm);
         }
-        if matches!(work, MachineEvent::Continue) && self.waits_for_disks(process, vm) {
+        if matches!(work, ProtocolSimQemuEvent::Continue) && self.waits_for_disks(process, vm) {
             return;
         }
         let Some(machine) = self.machine(process, vm) else { return };
         match work {
-            MachineEvent::Launched if !dead => {
-                machine.state = MachineState::Paused;
+            ProtocolSimQemuEvent::Launched if !dead => {
+                machine.state = ProtocolSimQemuState::Paused;
                 self.notify(process, vm, VmEvent::MachineReady);
                 self.send_ready(process, vm);
             }
-            MachineEvent::Failed if !dead => {
-                machine.state = MachineState::Dead;
+            ProtocolSimQemuEvent::Failed if !dead => {
+                machine.state = ProtocolSimQemuState::Dead;
                 let kept = self.nodes[process.node].kept.contains_key(&vm);
                 let restored = self.actor(process, vm).is_some_and(|actor| actor.restored);
                 let failure = if restored && !kept { VmEvent::KeptGuestLost } else { VmEvent::MachineFailed };
                 self.notify(process, vm, failure("no memory left".into()));
             }
-            MachineEvent::Ended => {
+            ProtocolSimQemuEvent::Ended => {
                 machine.exit_reported = true;
                 self.notify(process, vm, VmEvent::MachineExited("killed".into()));
                 self.fail_pending(process, vm);
             }
-            MachineEvent::Off if !dead => self.notify(process, vm, VmEvent::GuestOff),
-            MachineEvent::Button if machine.is_running() => {
-                machine.state = MachineState::Off;
-                self.schedule_machine(process, vm, (1, 60), MachineEvent::Off);
+            ProtocolSimQemuEvent::Off if !dead => self.notify(process, vm, VmEvent::GuestOff),
+            ProtocolSimQemuEvent::Button if machine.is_running() => {
+                machine.state = ProtocolSimQemuState::Off;
+                self.schedule_machine(process, vm, (1, 60), ProtocolSimQemuEvent::Off);
             }
             // A paused guest sees the button press when it resumes.
-            MachineEvent::Button if !dead => self.schedule_machine(process, vm, (5, 20), MachineEvent::Button),
-            MachineEvent::Settled => self.notify(process, vm, VmEvent::DisksFlushed),
-            MachineEvent::Kept(generation) if !dead => self.keep_guest(process, vm, generation),
-            MachineEvent::OutputReleased => self.notify(process, vm, VmEvent::Unpaired),
-            MachineEvent::Paused if !dead => self.on_paused(process, vm),
-            MachineEvent::Continue => {
+            ProtocolSimQemuEvent::Button if !dead => {
+                self.schedule_machine(process, vm, (5, 20), ProtocolSimQemuEvent::Button)
+            }
+            ProtocolSimQemuEvent::Settled => self.notify(process, vm, VmEvent::DisksFlushed),
+            ProtocolSimQemuEvent::Kept(generation) if !dead => self.keep_guest(process, vm, generation),
+            ProtocolSimQemuEvent::OutputReleased => self.notify(process, vm, VmEvent::Unpaired),
+            ProtocolSimQemuEvent::Paused if !dead => self.on_paused(process, vm),
+            ProtocolSimQemuEvent::Continue => {
                 if !dead {
                     machine.has_run = true;
-                    if machine.state == MachineState::Paused {
-                        machine.state = MachineState::Running;
+                    if machine.state == ProtocolSimQemuState::Paused {
+                        machine.state = ProtocolSimQemuState::Running;
                     }
                 }
-                self.schedule_machine(process, vm, (0, 8), MachineEvent::Continued);
+                self.schedule_machine(process, vm, (0, 8), ProtocolSimQemuEvent::Continued);
             }
-            MachineEvent::Continued if !dead => self.notify(process, vm, VmEvent::Resumed),
-            MachineEvent::Continued => self.on_exit_during_resume(process, vm),
-            MachineEvent::HandOver { report } => self.hand_over(process, vm, report),
-            MachineEvent::HandedOver => {
+            ProtocolSimQemuEvent::Continued if !dead => self.notify(process, vm, VmEvent::Resumed),
+            ProtocolSimQemuEvent::Continued => self.on_exit_during_resume(process, vm),
+            ProtocolSimQemuEvent::HandOver { report } => self.hand_over(process, vm, report),
+            ProtocolSimQemuEvent::HandedOver => {
                 self.notify(process, vm, VmEvent::HandedOver);
                 self.arm_resume_timeout(process, vm);
             }
-            MachineEvent::Load if !dead => self.load(process, vm),
-            MachineEvent::CommittedToTakeOver { op, fails } => {
+            ProtocolSimQemuEvent::Load if !dead => self.load(process, vm),
+            ProtocolSimQemuEvent::CommittedToTakeOver { op, fails } => {
                 if !fails {
                     self.record(process, vm, op, true);
                 }
-                self.on_machine_event(process, vm, serial, MachineEvent::CommittedToRun { fails });
+                self.on_machine_event(process, vm, serial, ProtocolSimQemuEvent::CommittedToRun { fails });
             }
-            MachineEvent::CommittedToRun { fails: false } => self.notify(process, vm, VmEvent::CommittedToRun),
-            MachineEvent::CommittedToRun { fails: true } => {
+            ProtocolSimQemuEvent::CommittedToRun { fails: false } => self.notify(process, vm, VmEvent::CommittedToRun),
+            ProtocolSimQemuEvent::CommittedToRun { fails: true } => {
                 self.notify(process, vm, VmEvent::CommitToRunFailed("the disk is full".into()));
             }
-            MachineEvent::ResumeTimeout => self.resume_on_timeout(process, vm),
-            MachineEvent::Launched
-            | MachineEvent::Failed
-            | MachineEvent::Off
-            | MachineEvent::Button
-            | MachineEvent::Paused
-            | MachineEvent::Load
-            | MachineEvent::Kept(_) => {}
+            ProtocolSimQemuEvent::ResumeTimeout => self.resume_on_timeout(process, vm),
+            ProtocolSimQemuEvent::Launched
+            | ProtocolSimQemuEvent::Failed
+            | ProtocolSimQemuEvent::Off
+            | ProtocolSimQemuEvent::Button
+            | ProtocolSimQemuEvent::Paused
+            | ProtocolSimQemuEvent::Load
+            | ProtocolSimQemuEvent::Kept(_) => {}
         }
     }
 
-    fn on_paused(&mut self, process: DaemonPid, vm: VmId) {
+    fn on_paused(&mut self, process: SimDaemonId, vm: VmId) {
         self.flush(process, vm);
         let Some(machine) = self.machine(process, vm) else { return };
         if machine.is_running() {
-            machine.state = MachineState::Paused;
+            machine.state = ProtocolSimQemuState::Paused;
         }
         machine.close_gate();
         machine.guest.device = machine.guest.digest();
@@ -350,7 +363,7 @@ impl ProtocolSimWorld {
     }
 
     /// After a takeover, rolling the disks back to the last epoch may be slow, and the resume must be retried.
-    fn waits_for_disks(&mut self, process: DaemonPid, vm: VmId) -> bool {
+    fn waits_for_disks(&mut self, process: SimDaemonId, vm: VmId) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let known = self.log.state.vms.get(&vm).filter(|vm| vm.phase.owner() == identity);
         let taken_over = known.and_then(|vm| vm.taken).is_some_and(|taken| !taken.in_vain);
@@ -367,7 +380,7 @@ impl ProtocolSimWorld {
 
     /// Reports that a machine exited during a resume. If it provably sent nothing, the guest counts as never run, since
     /// nothing it did is observable.
-    fn on_exit_during_resume(&mut self, process: DaemonPid, vm: VmId) {
+    fn on_exit_during_resume(&mut self, process: SimDaemonId, vm: VmId) {
         let detectable = self.rng.chance(700);
         let Some(machine) = self.machine(process, vm) else { return };
         let certain = detectable && !machine.has_sent;
@@ -381,7 +394,7 @@ impl ProtocolSimWorld {
 
     /// The defects of [`ProtocolNegativeControl::EndsOutrunResumes`] and [`ProtocolNegativeControl::EndsOutrunHandOvers`]: after a machine's end, what was
     /// begun with it counts as failed.
-    fn fail_pending(&mut self, process: DaemonPid, vm: VmId) {
+    fn fail_pending(&mut self, process: SimDaemonId, vm: VmId) {
         let reason = "nobody waited".into();
         if self.settings.control == Some(ProtocolNegativeControl::EndsOutrunResumes) {
             self.notify(process, vm, VmEvent::ResumeUnknown(reason));
@@ -390,13 +403,13 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn load(&mut self, process: DaemonPid, vm: VmId) {
+    fn load(&mut self, process: SimDaemonId, vm: VmId) {
         let fails = self.should_fail(self.profile.fail_load);
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some(machine), Some(device)) = (actor.machine.as_mut(), actor.device) else { return };
         if fails {
             // QEMU exits when it cannot load.
-            machine.state = MachineState::Dead;
+            machine.state = ProtocolSimQemuState::Dead;
             return self.notify(process, vm, VmEvent::LoadFailed("a section is missing".into()));
         }
         machine.loaded = true;
@@ -404,28 +417,33 @@ impl ProtocolSimWorld {
         self.notify(process, vm, VmEvent::Loaded);
     }
 
-    pub(super) fn arm_resume_timeout(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn arm_resume_timeout(&mut self, process: SimDaemonId, vm: VmId) {
         if self.settings.control == Some(ProtocolNegativeControl::ResumeOnTimeout) {
-            self.schedule_machine(process, vm, (RESUME_TIMEOUT_MS, RESUME_TIMEOUT_MS), MachineEvent::ResumeTimeout);
+            self.schedule_machine(
+                process,
+                vm,
+                (RESUME_TIMEOUT_MS, RESUME_TIMEOUT_MS),
+                ProtocolSimQemuEvent::ResumeTimeout,
+            );
         }
     }
 
     /// The defect of [`ProtocolNegativeControl::ResumeOnTimeout`].
-    fn resume_on_timeout(&mut self, process: DaemonPid, vm: VmId) {
+    fn resume_on_timeout(&mut self, process: SimDaemonId, vm: VmId) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
         let waits = actor.core.activity() == VmActivity::HandedOver;
         let generation = actor.core.view().vm.as_ref().map(|seen| seen.generation);
-        let machine = actor.machine.as_mut().filter(|machine| waits && machine.state == MachineState::Paused);
+        let machine = actor.machine.as_mut().filter(|machine| waits && machine.state == ProtocolSimQemuState::Paused);
         if let (Some(machine), Some(generation)) = (machine, generation) {
-            (machine.gate, machine.state) = (Some(generation), MachineState::Running);
+            (machine.gate, machine.state) = (Some(generation), ProtocolSimQemuState::Running);
             machine.fence.force_open(clocks);
             self.trace_line(format_args!("the source of {vm} times out and resumes"));
         }
     }
 
     /// The defect of [`ProtocolNegativeControl::EndBeforeCommit`].
-    fn kill_before_commit(&mut self, process: DaemonPid, vm: VmId, command: &Command) {
+    fn kill_before_commit(&mut self, process: SimDaemonId, vm: VmId, command: &Command) {
         let stops = matches!(command, Command::Vm(VmCommand::Release { .. }));
         if stops && self.settings.control == Some(ProtocolNegativeControl::EndBeforeCommit) {
             self.check_discard(process, vm);
@@ -434,7 +452,7 @@ impl ProtocolSimWorld {
     }
 
     /// The defect of [`ProtocolNegativeControl::ResumeBeforeCommit`].
-    pub(super) fn resume_before_commit(&mut self, process: DaemonPid, vm: VmId) {
+    pub(super) fn resume_before_commit(&mut self, process: SimDaemonId, vm: VmId) {
         if self.settings.control != Some(ProtocolNegativeControl::ResumeBeforeCommit) {
             return;
         }
@@ -443,7 +461,7 @@ impl ProtocolSimWorld {
         let generation = actor.admitted.map(|(_, _, generation)| generation.next());
         if let (Some(machine), Some(device)) = (actor.machine.as_mut(), actor.device) {
             (machine.loaded, machine.has_run, machine.guest.device) = (true, true, device);
-            (machine.gate, machine.state) = (generation, MachineState::Running);
+            (machine.gate, machine.state) = (generation, ProtocolSimQemuState::Running);
             machine.fence.force_open(clocks);
             self.trace_line(format_args!("the target of {vm} does not wait for the log"));
         }

@@ -13,14 +13,14 @@ use pollux_vm::{VmCore, VmEffectTicket};
 
 use super::{
     ProtocolSimOutcome, ProtocolSimSettings, Time,
-    events::{DaemonPid, DaemonTask, ProtocolSimEvent, SimEventQueue, SimInstant},
+    events::{ProtocolSimEvent, SimDaemonId, SimDaemonTask, SimEventQueue, SimInstant},
     fault_injection::SimFaultProfile,
-    guest::SimMachine,
+    guest::ProtocolSimQemu,
     kept_guests::SimKeptGuest,
-    link::SimReplicationSession,
     lockstep::SimLockstepPairState,
     oracle::SafetyOracle,
     raft_log_model::SimReplicatedLog,
+    replication_link_model::SimReplicationSession,
 };
 use crate::{SeededSimRng, trace::SimRunTrace};
 
@@ -104,7 +104,7 @@ pub(super) struct SimDaemon {
     /// Those were not committed in time, so its lockstep guests are kept too.
     pub(super) stranded: bool,
     /// Tasks deferred until it resumes.
-    pub(super) backlog: VecDeque<DaemonTask>,
+    pub(super) backlog: VecDeque<SimDaemonTask>,
     /// Its node and incarnation, once committed.
     pub(super) identity: Option<Owner>,
     pub(super) applying: bool,
@@ -140,7 +140,7 @@ pub(super) struct PendingRaftRead {
 /// A VM on a node: the core, and what the shell keeps for it.
 pub(super) struct SimVmActor {
     pub(super) core: VmCore,
-    pub(super) machine: Option<SimMachine>,
+    pub(super) machine: Option<ProtocolSimQemu>,
     pub(super) session: Option<u64>,
     pub(super) admitted: Option<(OpId, Owner, Generation)>,
     /// Source: pages of the next round.
@@ -155,7 +155,7 @@ pub(super) struct SimVmActor {
     /// The current fence renewal loop.
     pub(super) renewal: Option<u64>,
     pub(super) lockstep: SimLockstepPairState,
-    pub(super) regroup: super::lockstep_succession::SimLockstepSuccession,
+    pub(super) regroup: super::lockstep_pair_move::SimLockstepPairMove,
     /// Its machine was restored from a kept guest.
     pub(super) restored: bool,
     /// Its exiting daemon had to wait for a commit about it.
@@ -230,7 +230,7 @@ impl ProtocolSimWorld {
         self.queue.push(self.now + delay, tie, what);
     }
 
-    pub(super) fn schedule_task(&mut self, process: DaemonPid, delay: Time, task: DaemonTask) {
+    pub(super) fn schedule_task(&mut self, process: SimDaemonId, delay: Time, task: SimDaemonTask) {
         self.schedule(delay, ProtocolSimEvent::To(process, task));
     }
 
@@ -258,21 +258,22 @@ impl ProtocolSimWorld {
         self.violation.get_or_insert(what);
     }
 
-    pub(super) fn daemon(&mut self, process: DaemonPid) -> Option<&mut SimDaemon> {
+    pub(super) fn daemon(&mut self, process: SimDaemonId) -> Option<&mut SimDaemon> {
         self.nodes[process.node].daemon.as_mut().filter(|daemon| daemon.serial == process.serial)
     }
 
-    pub(super) fn actor(&mut self, process: DaemonPid, vm: VmId) -> Option<&mut SimVmActor> {
+    pub(super) fn actor(&mut self, process: SimDaemonId, vm: VmId) -> Option<&mut SimVmActor> {
         self.daemon(process)?.actors.get_mut(&vm)
     }
 
-    pub(super) fn machine(&mut self, process: DaemonPid, vm: VmId) -> Option<&mut SimMachine> {
+    pub(super) fn machine(&mut self, process: SimDaemonId, vm: VmId) -> Option<&mut ProtocolSimQemu> {
         self.actor(process, vm)?.machine.as_mut()
     }
 
     /// The live processes.
-    pub(super) fn processes(&self) -> Vec<DaemonPid> {
-        let process = |(node, host): (usize, &SimHost)| Some(DaemonPid { node, serial: host.daemon.as_ref()?.serial });
+    pub(super) fn processes(&self) -> Vec<SimDaemonId> {
+        let process =
+            |(node, host): (usize, &SimHost)| Some(SimDaemonId { node, serial: host.daemon.as_ref()?.serial });
         self.nodes.iter().enumerate().filter_map(process).collect()
     }
 

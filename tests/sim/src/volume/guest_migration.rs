@@ -16,7 +16,7 @@ use super::{
 const SEAL_MS: Time = 60;
 
 /// A migration in progress.
-pub(super) struct SimMigration {
+pub(super) struct VolumeSimGuestMigration {
     /// The host whose mirror is kept until it is certain that the guest does not come back.
     source: SimMirrorHost,
     /// The seal for the target.
@@ -100,7 +100,7 @@ impl VolumeSimWorld {
         let open = self.settings.control == Some(VolumeNegativeControl::SealOpen);
         let (goes, hands_back) = (goes || open, hands_back && !open);
         self.trace.line(self.now, format_args!("sealed: {sealed}, {seal:?}; goes: {goes}, comes back: {hands_back}"));
-        self.migration = Some(SimMigration { source, seal, hands_back });
+        self.migration = Some(VolumeSimGuestMigration { source, seal, hands_back });
         let delay = self.rng.between(1, 60);
         let next = if goes { VolumeSimEvent::TakeOver } else { VolumeSimEvent::ResumeOnSource };
         self.schedule(delay, next(incarnation));
@@ -178,7 +178,7 @@ impl VolumeSimWorld {
         if !self.is_migrating(incarnation) {
             return;
         }
-        let Some(SimMigration { mut source, .. }) = self.migration.take() else { return };
+        let Some(VolumeSimGuestMigration { mut source, .. }) = self.migration.take() else { return };
         self.incarnations += 1;
         self.outcome.returned += 1;
         source.incarnation = self.incarnations;

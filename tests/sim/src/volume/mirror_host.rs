@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_mirror::{
     GuestIoId, GuestIoKind, Mirror, MirrorEffect, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaDirtyBitmaps,
-    ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult, ResyncPlan, VolumeChunkSet, plan_resync,
+    ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, ResyncPlan, VolumeChunkSet, plan_resync,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -13,7 +13,7 @@ use super::{
     oracle::WriteStamp,
     replica_store_model::units,
     scrub,
-    world::{ReplicaReply, ReplicaRequest, VolumeSimEvent, VolumeSimWorld, replica, store_index},
+    world::{SimReplicaReply, SimReplicaRequest, VolumeSimEvent, VolumeSimWorld, replica, store_index},
 };
 
 const LAG_MS: u64 = 300;
@@ -273,9 +273,9 @@ impl VolumeSimWorld {
         let store = store_index(id);
         let (incarnation, generation) = (host.incarnation, host.generation);
         let reply =
-            |session, outcome| ReplicaReply { host: incarnation, session, store, tag, outcome, data: Vec::new() };
+            |session, outcome| SimReplicaReply { host: incarnation, session, store, tag, outcome, data: Vec::new() };
         let Some(session) = host.sessions[store] else {
-            let outcome = Err(ReplicaFailure::Io("there is no connection".into()));
+            let outcome = Err(ReplicaOpError::Io("there is no connection".into()));
             return self.schedule(1, VolumeSimEvent::Reply(reply(0, outcome)));
         };
         let data = match &part {
@@ -310,13 +310,13 @@ impl VolumeSimWorld {
         if self.links[store] {
             // In any order.
             let delay = self.rng.between(1, 12);
-            let io = ReplicaRequest { host: incarnation, generation, session, store, tag, part, range, data };
+            let io = SimReplicaRequest { host: incarnation, generation, session, store, tag, part, range, data };
             self.schedule(delay, VolumeSimEvent::Arrive(io));
         }
     }
 
-    pub(super) fn reply(&mut self, reply: ReplicaReply) {
-        let ReplicaReply { host: incarnation, session, store, tag, outcome, data } = reply;
+    pub(super) fn reply(&mut self, reply: SimReplicaReply) {
+        let SimReplicaReply { host: incarnation, session, store, tag, outcome, data } = reply;
         let Some(host) = self.host.as_mut().filter(|host| host.incarnation == incarnation) else { return };
         // Ignore replies from closed sessions.
         if session != 0 && host.sessions[store] != Some(session) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_mirror::{Digest, EXTENT_BYTES, MirrorInput, ReplicaCompareError};
+use pollux_mirror::{DiskRangeDigest, EXTENT_BYTES, MirrorInput, ReplicaCompareError};
 use pollux_wire::id::ReplicaId;
 
 use super::{
@@ -23,7 +23,7 @@ pub(super) struct CorruptReplicaUnit {
 }
 
 /// Computes the digest of some units.
-pub(super) fn digest_units(data: &[(u64, WriteStamp)]) -> Digest {
+pub(super) fn digest_units(data: &[(u64, WriteStamp)]) -> DiskRangeDigest {
     let mut digest = [0; 32];
     for (number, (_, stamp)) in data.iter().enumerate() {
         let mixed = stamp
@@ -35,7 +35,7 @@ pub(super) fn digest_units(data: &[(u64, WriteStamp)]) -> Digest {
             digest[at] = u8::wrapping_add(digest[at], *byte);
         }
     }
-    Digest(digest)
+    DiskRangeDigest(digest)
 }
 
 impl VolumeSimWorld {

@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use pollux_mirror::{
-    DIRTY_CHUNK_BYTES, DirtyMapRecord, EXTENT_BYTES, GuestIoId, MirrorInput, ReplicaFailure, ReplicaOp, ReplicaOpTag,
+    DIRTY_CHUNK_BYTES, DirtyMapRecord, EXTENT_BYTES, GuestIoId, MirrorInput, ReplicaOp, ReplicaOpError, ReplicaOpTag,
 };
 use pollux_wire::id::ReplicaId;
 
 use super::{
     EXTENTS, REPLICAS, SHORT_BY, Time, UNIT_BYTES, VolumeNegativeControl, VolumeSimOutcome, VolumeSimSettings,
     guest_io_model::SimGuestDiskWorkload,
-    guest_migration::SimMigration,
+    guest_migration::VolumeSimGuestMigration,
     milestone::{VolumeSimFaultKind, VolumeSimMilestone},
     mirror_host::SimMirrorHost,
     oracle::{DiskContentOracle, WriteStamp},
@@ -26,7 +26,7 @@ const RECONNECT_MS: Time = 150;
 
 /// A request in flight to a replica.
 #[derive(Debug, Clone)]
-pub(super) struct ReplicaRequest {
+pub(super) struct SimReplicaRequest {
     pub(super) host: u64,
     pub(super) generation: u64,
     pub(super) session: u64,
@@ -39,12 +39,12 @@ pub(super) struct ReplicaRequest {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct ReplicaReply {
+pub(super) struct SimReplicaReply {
     pub(super) host: u64,
     pub(super) session: u64,
     pub(super) store: usize,
     pub(super) tag: ReplicaOpTag,
-    pub(super) outcome: Result<(), ReplicaFailure>,
+    pub(super) outcome: Result<(), ReplicaOpError>,
     pub(super) data: Vec<(u64, WriteStamp)>,
 }
 
@@ -52,13 +52,13 @@ pub(super) struct ReplicaReply {
 #[derive(Debug, Clone)]
 pub(super) enum VolumeSimEvent {
     /// A request reaches its replica.
-    Arrive(ReplicaRequest),
+    Arrive(SimReplicaRequest),
     /// The record before a change is on stable storage there.
-    Marked { incarnation: u64, io: ReplicaRequest },
+    Marked { incarnation: u64, io: SimReplicaRequest },
     /// So many of its units are written.
-    Write { incarnation: u64, io: ReplicaRequest, done: usize },
+    Write { incarnation: u64, io: SimReplicaRequest, done: usize },
     /// An answer reaches the mirror.
-    Reply(ReplicaReply),
+    Reply(SimReplicaReply),
     /// The mirror detects a broken link to a replica.
     Detect { host: u64, store: usize, session: u64 },
     /// A change of the set reaches the log.
@@ -135,7 +135,7 @@ pub(super) struct VolumeSimWorld {
     pub(super) links: Vec<bool>,
     pub(super) log: SimReplicaSetLog,
     pub(super) host: Option<SimMirrorHost>,
-    pub(super) migration: Option<SimMigration>,
+    pub(super) migration: Option<VolumeSimGuestMigration>,
     /// Counts hosts, and how often one got its guest back.
     pub(super) incarnations: u64,
     pub(super) sessions: u64,
@@ -256,7 +256,7 @@ impl VolumeSimWorld {
     }
 
     /// A request reaches its replica.
-    fn on_request(&mut self, io: ReplicaRequest) {
+    fn on_request(&mut self, io: SimReplicaRequest) {
         let store = io.store;
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         let it = &mut self.stores[store];
@@ -264,7 +264,7 @@ impl VolumeSimWorld {
             return;
         }
         if io.generation < it.generation && !old {
-            return self.send_reply(&io, Err(ReplicaFailure::Fenced), Vec::new());
+            return self.send_reply(&io, Err(ReplicaOpError::Fenced), Vec::new());
         }
         if io.session != it.session && !(old && io.generation < it.generation) {
             return;
@@ -274,7 +274,7 @@ impl VolumeSimWorld {
         let writes = matches!(io.part, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. });
         let uses_disk = writes || matches!(io.part, ReplicaOp::Read | ReplicaOp::Digest(_) | ReplicaOp::Flush);
         if uses_disk && self.stores[store].broken && self.rng.chance(500) {
-            return self.send_reply(&io, Err(ReplicaFailure::Io("input/output error".into())), Vec::new());
+            return self.send_reply(&io, Err(ReplicaOpError::Io("input/output error".into())), Vec::new());
         }
         let it = &mut self.stores[store];
         if writes && control != Some(VolumeNegativeControl::UsedMarkTakenBack) {
@@ -305,17 +305,17 @@ impl VolumeSimWorld {
             // No guest is in lockstep here.
             ReplicaOp::Epoch(_) => {}
         }
-        self.send_reply(&io, outcome.map_err(|failure| ReplicaFailure::Io(failure.to_string())), data);
+        self.send_reply(&io, outcome.map_err(|failure| ReplicaOpError::Io(failure.to_string())), data);
     }
 
     /// A request continues only while the process lives and no newer session is open.
-    fn is_live(&self, incarnation: u64, io: &ReplicaRequest) -> bool {
+    fn is_live(&self, incarnation: u64, io: &SimReplicaRequest) -> bool {
         let it = &self.stores[io.store];
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         it.up && it.incarnation == incarnation && (it.session == io.session || old)
     }
 
-    fn on_marked(&mut self, incarnation: u64, io: ReplicaRequest) {
+    fn on_marked(&mut self, incarnation: u64, io: SimReplicaRequest) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -329,7 +329,7 @@ impl VolumeSimWorld {
         self.begin_write(io);
     }
 
-    fn begin_write(&mut self, io: ReplicaRequest) {
+    fn begin_write(&mut self, io: SimReplicaRequest) {
         let control = self.settings.control;
         let it = &mut self.stores[io.store];
         it.begin_change(&io.range, control);
@@ -339,7 +339,7 @@ impl VolumeSimWorld {
     }
 
     /// Writes one unit at a time, so that a crash can tear the write.
-    fn write(&mut self, incarnation: u64, io: ReplicaRequest, done: usize) {
+    fn write(&mut self, incarnation: u64, io: SimReplicaRequest, done: usize) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -350,10 +350,10 @@ impl VolumeSimWorld {
                 if matches!(io.part, ReplicaOp::Copy { .. }) {
                     self.outcome.milestones.reach(VolumeSimMilestone::FullWhileCatchingUp);
                 }
-                return self.send_reply(&io, Err(ReplicaFailure::NoSpace), Vec::new());
+                return self.send_reply(&io, Err(ReplicaOpError::NoSpace), Vec::new());
             }
             if self.stores[io.store].broken && self.rng.chance(50) {
-                return self.send_reply(&io, Err(ReplicaFailure::Io("input/output error".into())), Vec::new());
+                return self.send_reply(&io, Err(ReplicaOpError::Io("input/output error".into())), Vec::new());
             }
             self.stores[io.store].put(*unit, *stamp);
             let delay = self.rng.below(2);
@@ -367,13 +367,18 @@ impl VolumeSimWorld {
         self.send_reply(&io, Ok(()), Vec::new());
     }
 
-    fn send_reply(&mut self, io: &ReplicaRequest, outcome: Result<(), ReplicaFailure>, data: Vec<(u64, WriteStamp)>) {
+    fn send_reply(
+        &mut self,
+        io: &SimReplicaRequest,
+        outcome: Result<(), ReplicaOpError>,
+        data: Vec<(u64, WriteStamp)>,
+    ) {
         let (host, session, store, tag) = (io.host, io.session, io.store, io.tag);
         if !self.links[store] {
             return;
         }
         let delay = self.delay(store);
-        self.schedule(delay, VolumeSimEvent::Reply(ReplicaReply { host, session, store, tag, outcome, data }));
+        self.schedule(delay, VolumeSimEvent::Reply(SimReplicaReply { host, session, store, tag, outcome, data }));
     }
 
     fn append(&mut self, generation: u64, version: u64, replica: ReplicaId, join: bool) {

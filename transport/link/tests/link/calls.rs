@@ -2,7 +2,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pollux_link::{
-    DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass, UnknownOutcomeReason,
+    DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, RpcUnknownOutcomeReason, TrafficClass,
 };
 use pollux_wire::{id::NodeId, limits, rpc_error_codes};
 
@@ -54,7 +54,7 @@ async fn timeout_is_unknown_and_callee_aborts() {
     a.call(&b, ECHO).await.unwrap();
     let timeout = Duration::from_millis(500);
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, HANG, Bytes::new(), timeout).await.unwrap_err();
-    assert!(matches!(error, RpcCallError::Unknown { reason: UnknownOutcomeReason::Deadline(_), .. }), "{error}");
+    assert!(matches!(error, RpcCallError::Unknown { reason: RpcUnknownOutcomeReason::Deadline(_), .. }), "{error}");
     assert!(error.is_unknown() && !error.is_definitely_not_executed());
     eventually("the callee gives up", || b.endpoint.counters().overdue == 1).await;
 }
@@ -87,7 +87,7 @@ async fn a_lost_callee_leaves_the_outcome_unknown() {
     };
     let (answer, ()) = tokio::join!(call, close);
     let error = answer.unwrap_err();
-    assert!(matches!(error, RpcCallError::Unknown { reason: UnknownOutcomeReason::Lost(_), .. }), "{error:?}");
+    assert!(matches!(error, RpcCallError::Unknown { reason: RpcUnknownOutcomeReason::Lost(_), .. }), "{error:?}");
 }
 
 #[tokio::test]

@@ -12,9 +12,9 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, ClusterCa, DialError, JoinReply, JoinRequest, JoinToken, LinkService, NodeTlsIdentity,
-    NotSentReason, PeerAddress, PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcCallError, RpcFault,
-    SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, DialError, JoinReply, JoinRequest, JoinToken, NodeTlsIdentity, PeerAddress,
+    PeerRequestHandler, PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcCallError, RpcErrorReply,
+    RpcNotSentReason, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_wire::{
     id::{ClusterId, NodeId},
@@ -49,7 +49,7 @@ pub(crate) struct CallRecordingStubService {
     pub(crate) admits_with: OnceLock<(ClusterCa, JoinToken)>,
 }
 
-impl LinkService for CallRecordingStubService {
+impl PeerRequestHandler for CallRecordingStubService {
     fn allowed(&self, method: u16) -> AllowedPeerRoles {
         match method {
             ECHO | FAIL | HANG | FLOOD | 1..=31 => AllowedPeerRoles::All,
@@ -76,11 +76,11 @@ impl LinkService for CallRecordingStubService {
         class: TrafficClass,
         method: u16,
         body: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
         Box::pin(async move {
             self.calls.lock().unwrap().push((peer, class, method));
             match method {
-                FAIL => Err(RpcFault::new(rpc_error_codes::SERVICE_FIRST, "the roof is on fire")),
+                FAIL => Err(RpcErrorReply::new(rpc_error_codes::SERVICE_FIRST, "the roof is on fire")),
                 HANG => std::future::pending().await,
                 FLOOD => Ok(Bytes::from(vec![0; pollux_wire::limits::CONTROL_BYTES_MAX + 1])),
                 _ => Ok(body),
@@ -107,24 +107,24 @@ impl LinkService for CallRecordingStubService {
         Box::pin(async move { drop(echo.await) })
     }
 
-    fn join(&self, _from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+    fn join(&self, _from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
         Box::pin(async move {
             let earlier = self.joins.fetch_add(1, Ordering::SeqCst);
             let known =
                 self.admits_with.get().filter(|(_, token)| JoinToken::hash(&request.secret) == token.secret_hash());
             let (authority, token) =
-                known.ok_or_else(|| RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"))?;
+                known.ok_or_else(|| RpcErrorReply::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"))?;
             if earlier > 0 {
-                return Err(RpcFault::new(rpc_error_codes::TOKEN_USED, "used"));
+                return Err(RpcErrorReply::new(rpc_error_codes::TOKEN_USED, "used"));
             }
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
             if token.expires_unix_s <= now {
-                return Err(RpcFault::new(rpc_error_codes::TOKEN_EXPIRED, "expired"));
+                return Err(RpcErrorReply::new(rpc_error_codes::TOKEN_EXPIRED, "expired"));
             }
             let node = NodeId(9);
             let certificate = authority
                 .issue(node, &request.name, PeerRole::Member, &request.signing_request)
-                .map_err(|error| RpcFault::internal(error.to_string()))?;
+                .map_err(|error| RpcErrorReply::internal(error.to_string()))?;
             let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
             Ok(JoinReply { cluster, node, certificate, ca, members: vec![(NodeId(1), request.address)] })
         })
@@ -153,7 +153,7 @@ impl LinkTestNode {
 
 /// The reason why a call got no connection; panics on any other error.
 pub(crate) fn dial_reason(error: &RpcCallError) -> &DialError {
-    let RpcCallError::NotSent { reason: NotSentReason::Dial(reason), .. } = error else { panic!("{error:?}") };
+    let RpcCallError::NotSent { reason: RpcNotSentReason::Dial(reason), .. } = error else { panic!("{error:?}") };
     reason
 }
 

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use zerocopy::FromBytes;
 
 use super::{
-    HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageFrameError, PageFrameHeader, PageFrameStamp, RUN_BYTES,
+    HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageFrameError, PageFrameHeader, PageStreamPosition, RUN_BYTES,
     RawPageFrameHeader, RawPageRun, checksum,
 };
 use crate::limits::PAGE_BYTES;
@@ -13,7 +13,7 @@ use crate::limits::PAGE_BYTES;
 /// The pages of one frame, checked.
 #[derive(Debug)]
 pub struct DecodedPageBatch<'a> {
-    stamp: PageFrameStamp,
+    stamp: PageStreamPosition,
     runs: &'a [RawPageRun],
     content: &'a [u8],
 }
@@ -100,7 +100,7 @@ fn check_runs(runs: &[RawPageRun], pages_sent: usize, guest_pages: u64) -> Resul
 impl<'a> DecodedPageBatch<'a> {
     /// The replication to which it belongs, and its position there.
     #[must_use]
-    pub fn stamp(&self) -> &PageFrameStamp {
+    pub fn stamp(&self) -> &PageStreamPosition {
         &self.stamp
     }
 

@@ -12,7 +12,7 @@ use zerocopy::{
 };
 
 use super::{
-    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, PageFrameStamp, RUN_BYTES,
+    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, PageStreamPosition, RUN_BYTES,
     RawPageFrameHeader, RawPageRun, checksum,
 };
 use crate::limits::{PAGE_BYTES, PAGES_PER_FRAME_MAX, RUNS_PER_FRAME_MAX};
@@ -194,7 +194,7 @@ impl PageEncoder {
     }
 
     /// The frame with everything added since the last one. With `compress`, LZ4 is used if it helps.
-    pub fn finish(&mut self, stamp: &PageFrameStamp, compress: bool) -> PageFrame {
+    pub fn finish(&mut self, stamp: &PageStreamPosition, compress: bool) -> PageFrame {
         let spare = self.spare.take().unwrap_or_else(buffer);
         let pages = self.filled / PAGE_BYTES;
         let (flags, payload_bytes, mut buffer) = match self.try_compress(compress, spare) {

@@ -7,8 +7,8 @@ use super::*;
 
 const GUEST_PAGES: u64 = 100_000;
 
-fn stamp() -> PageFrameStamp {
-    PageFrameStamp {
+fn stamp() -> PageStreamPosition {
+    PageStreamPosition {
         vm: VmId(7),
         operation: OpId([0xaa; 16]),
         generation: Generation(3),

@@ -19,7 +19,7 @@ use self::state::AckLedgerState;
 use crate::{
     guest_connection::{GuestProbeConnection, RETRY_PAUSE, unexpected_response},
     instrument::ProbeInstrument,
-    threads::{ProbeShared, ProbeThreads},
+    threads::{ProbeThreads, SharedProbeState},
 };
 
 /// Keys each connection writes in turn. They are all read back in the end.
@@ -110,7 +110,7 @@ struct AckLedgerConnection<'a> {
     number: usize,
     /// Number of earlier connections. Keys include it, so that a late request from a dead connection is harmless.
     reconnects: u64,
-    state: &'a ProbeShared<AckLedgerState>,
+    state: &'a SharedProbeState<AckLedgerState>,
     /// Every key written and acknowledged, including on earlier connections.
     keys: Vec<String>,
 }

@@ -3,7 +3,7 @@
 use pollux_api::ProblemCode;
 use serde_json::json;
 
-use crate::{cluster::inventory::ClusterInventory, lab::guests::LabGuest};
+use crate::{cluster::inventory::ClusterInventory, lab::guest_definitions::LabGuest};
 
 impl ClusterInventory {
     /// Describes the first problem found, if any.

@@ -9,7 +9,7 @@ use crate::{
         cli_json::Vm,
         inventory::{ClusterInventory, POOLS, to_args},
     },
-    lab::guests::LabGuest,
+    lab::guest_definitions::LabGuest,
 };
 
 /// Snapshots of a VM that an operator keeps.

@@ -4,7 +4,7 @@ use pollux_api::SnapshotView;
 
 use crate::{
     cluster::cli_json::{ClusterStatusJson, Node, Operation, Vm, Volume, secondary_on},
-    lab::guests::{LabGuest, LabGuestProtection, node},
+    lab::guest_definitions::{LabGuest, LabGuestProtection, node},
 };
 
 /// The default pool of each node, and a second for storage migrations within a node.

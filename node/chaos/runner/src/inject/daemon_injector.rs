@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use pollux_api::{
     AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, FaultyStorage, InjectFault, PermissionView,
 };
-use pollux_http::client::Client;
-use pollux_lab::{LabDaemonState, LabHost, LabLinkSelector};
+use pollux_http::client::ApiClient;
+use pollux_lab::{LabDaemonState, LabLinkSelector, LabNamespaceHost};
 use pollux_state::chaos::{self, ALLOWED_MS_MAX, FAULTS_MAX};
 use tokio::{runtime, time};
 
 use crate::{
     cluster::{cli_json::Vm, inventory::EXTRA_VOLUME},
     inject::injector::{ChaosFaultInjector, FaultInjectionError, LabInjector},
-    lab::guests::{GUESTS, node},
+    lab::guest_definitions::{GUESTS, node},
     observe::fdb_monitor::now_ms,
     scenario::fault::Fault,
 };
@@ -71,10 +71,10 @@ impl DaemonFaultInjector<'_> {
 
     fn send(&self, fault: &Fault, request: &InjectFault) -> Result<(), FaultInjectionError> {
         let spared = self.lab.testbed.nodes.hosts().iter().find(|host| !fault.touches(host.name()));
-        let socket = spared.and_then(LabHost::socket).ok_or(FaultInjectionError::NoRelay)?;
+        let socket = spared.and_then(LabNamespaceHost::socket).ok_or(FaultInjectionError::NoRelay)?;
         let runtime =
             runtime::Builder::new_current_thread().enable_all().build().map_err(FaultInjectionError::Runtime)?;
-        let client = Client::new(socket);
+        let client = ApiClient::new(socket);
         let begun = runtime.block_on(async { time::timeout(START_TIMEOUT, inject(&client, request)).await });
         Ok(begun.map_err(|_| FaultInjectionError::Timeout(START_TIMEOUT))??)
     }
@@ -147,7 +147,7 @@ pub const fn to_api_kind(kind: chaos::FaultKind) -> FaultKind {
 }
 
 /// Requests a fault once the previous one has ended in the log and a permission exists.
-async fn inject(client: &Client, request: &InjectFault) -> Result<(), ApiError> {
+async fn inject(client: &ApiClient, request: &InjectFault) -> Result<(), ApiError> {
     let permission = loop {
         let ChaosView { permission, fault } = client.chaos().await?;
         if fault.is_none() {

@@ -14,8 +14,8 @@ use pollux_wire::rpc_error_codes::error_chain;
 use crate::{
     cluster::cli_json::Vm,
     lab::{
-        guests::{GUESTS, node},
-        testbed::ChaosTestbed,
+        guest_definitions::{GUESTS, node},
+        lab_setup::ChaosTestbed,
     },
     observe::qemu_processes,
     scenario::fault::Fault,

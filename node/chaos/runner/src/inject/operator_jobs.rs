@@ -3,7 +3,7 @@
 use crate::{
     inject::cli_outcome::{self, CliRunError, CliRunOutcome},
     judge::operator_actions::OperatorAction,
-    lab::{node_cli::LabCliQueryError, testbed::ChaosTestbed},
+    lab::{lab_setup::ChaosTestbed, node_cli::LabCliQueryError},
     scenario::operator_job::{OperatorJob, OperatorJobKind},
 };
 

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{cluster::inventory::ClusterInventory, inject::operator_jobs, lab::testbed::ChaosTestbed};
+use crate::{cluster::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::ChaosTestbed};
 
 /// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
 /// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.

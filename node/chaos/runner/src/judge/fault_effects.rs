@@ -11,7 +11,7 @@ use crate::{
         probe_verdict::describe_losses,
         record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck, VmSighting},
     },
-    lab::guests::GUESTS,
+    lab::guest_definitions::GUESTS,
     observe::{
         fdb_monitor::find_overlap,
         guest_monitor::{GuestObservations, PROBE_INTERVAL},
@@ -126,7 +126,7 @@ mod tests {
             record::{ChaosRunRecord, FaultRoundRecord, PostFaultRecoveryResult},
             verdict::{VerdictRule, judge_round},
         },
-        lab::guests::LabGuestProtection::{self, Lockstep, Restart},
+        lab::guest_definitions::LabGuestProtection::{self, Lockstep, Restart},
         observe::fdb_monitor::MacSighting,
     };
 

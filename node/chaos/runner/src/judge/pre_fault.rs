@@ -5,7 +5,7 @@ use pollux_state::chaos::FaultKind;
 use crate::{
     cluster::cli_json::{Secondary, Vm},
     judge::operator_actions::OperatorImpact,
-    lab::guests::{LabGuest, LabGuestProtection},
+    lab::guest_definitions::{LabGuest, LabGuestProtection},
 };
 
 /// The state of one guest just before a fault.
@@ -89,7 +89,7 @@ impl PreFaultState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{fixtures::healthy_cluster, lab::guests::GUESTS};
+    use crate::{fixtures::healthy_cluster, lab::guest_definitions::GUESTS};
 
     #[test]
     fn only_synced_secondary_counts_as_paired() {

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::lab::guests::LabGuestProtection;
+use crate::lab::guest_definitions::LabGuestProtection;
 
 /// All observations of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

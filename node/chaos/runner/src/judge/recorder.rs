@@ -10,7 +10,7 @@ use crate::{
     judge::record::{ChaosRunRecord, FaultRoundRecord},
     observe::fdb_monitor,
     output::{formatting::whole_ms, journal::format_elapsed, report, run_files},
-    scenario::schedule::FaultScript,
+    scenario::schedule::ScenarioPlayback,
 };
 
 /// Pause after a fault without a target.
@@ -54,7 +54,7 @@ impl<'a> ChaosRunRecorder<'a> {
     }
 
     /// Saves the scenario as resolved so far, so that it outlives this process.
-    pub(crate) fn save(&self, out: &Path, script: Option<&FaultScript>) {
+    pub(crate) fn save(&self, out: &Path, script: Option<&ScenarioPlayback>) {
         if let Err(error) = run_files::write_scenario(out, script) {
             self.progress(&format!("cannot save the scenario: {error:#}"));
         }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use crate::lab::guests::{LabGuest, LabGuestProtection};
+use crate::lab::guest_definitions::{LabGuest, LabGuestProtection};
 
 /// A difference from the plain guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum GuestFeature {
+pub enum GuestHardwareVariant {
     /// It runs no guest agent.
     NoAgent,
     /// It has two vCPUs.
@@ -26,9 +26,9 @@ pub enum GuestFeature {
 }
 
 /// The features of one guest.
-pub type Hardware = BTreeSet<GuestFeature>;
+pub type Hardware = BTreeSet<GuestHardwareVariant>;
 
-impl GuestFeature {
+impl GuestHardwareVariant {
     const ALL: [Self; 7] =
         [Self::NoAgent, Self::TwoVcpus, Self::ExtraDisk, Self::Uefi, Self::Tpm, Self::Screen, Self::Viewer];
 }
@@ -37,15 +37,16 @@ impl GuestFeature {
 #[must_use]
 pub fn choose(seed: u64, guests: &[LabGuest]) -> Vec<Hardware> {
     let (mut random, mut all) = (StdRng::seed_from_u64(seed), vec![Hardware::new(); guests.len()]);
-    for feature in GuestFeature::ALL {
-        let can_have =
-            |guest: &usize| feature != GuestFeature::Tpm || guests[*guest].protection != LabGuestProtection::Lockstep;
+    for feature in GuestHardwareVariant::ALL {
+        let can_have = |guest: &usize| {
+            feature != GuestHardwareVariant::Tpm || guests[*guest].protection != LabGuestProtection::Lockstep
+        };
         let able: Vec<usize> = (0..guests.len()).filter(can_have).collect();
         let certain = able.choose(&mut random).copied();
         for guest in able.into_iter().filter(|guest| Some(*guest) == certain || random.gen_ratio(1, 4)) {
             all[guest].insert(feature);
-            all[guest].extend((feature == GuestFeature::Tpm).then_some(GuestFeature::Uefi));
-            all[guest].extend((feature == GuestFeature::Viewer).then_some(GuestFeature::Screen));
+            all[guest].extend((feature == GuestHardwareVariant::Tpm).then_some(GuestHardwareVariant::Uefi));
+            all[guest].extend((feature == GuestHardwareVariant::Viewer).then_some(GuestHardwareVariant::Screen));
         }
     }
     all
@@ -54,14 +55,18 @@ pub fn choose(seed: u64, guests: &[LabGuest]) -> Vec<Hardware> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::guests::GUESTS;
+    use crate::lab::guest_definitions::GUESTS;
 
     #[test]
     fn labs_cover_all_features_except_lockstep_tpm() {
         let labs: Vec<Vec<Hardware>> = (0..20).map(|seed| choose(seed, &GUESTS)).collect();
-        for feature in GuestFeature::ALL {
+        for feature in GuestHardwareVariant::ALL {
             assert!(labs.iter().all(|lab| lab.iter().any(|guest| guest.contains(&feature))), "{feature:?}");
-            assert_eq!(labs.iter().any(|lab| lab[0].contains(&feature)), feature != GuestFeature::Tpm, "{feature:?}");
+            assert_eq!(
+                labs.iter().any(|lab| lab[0].contains(&feature)),
+                feature != GuestHardwareVariant::Tpm,
+                "{feature:?}"
+            );
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A temporary lab with its pools and guests.
 
+pub mod guest_definitions;
 pub mod guest_hardware_variants;
-pub mod guests;
+pub mod lab_setup;
 pub mod node_cli;
 pub mod pool_directories;
 pub mod teardown_watchdog;
 pub mod temp_lab;
-pub mod testbed;

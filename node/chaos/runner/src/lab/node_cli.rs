@@ -1,6 +1,6 @@
 //! Runs `pollux` commands on the nodes of a lab.
 
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         inventory::{ClusterInventory, to_args},
     },
     inject::cli_outcome,
-    lab::guests::LabGuest,
+    lab::guest_definitions::LabGuest,
     scoped_threads::parallel_map,
 };
 
@@ -28,7 +28,7 @@ pub enum LabCliQueryError {
 /// The nodes of a lab, indexed from 0.
 #[derive(Clone, Debug)]
 pub struct LabNodes {
-    hosts: Vec<LabHost>,
+    hosts: Vec<LabNamespaceHost>,
     guests: &'static [LabGuest],
     interrupt: CancellationFlag,
 }
@@ -36,7 +36,7 @@ pub struct LabNodes {
 impl LabNodes {
     /// Wraps hosts with these guests. Commands are killed on interrupt.
     #[must_use]
-    pub fn new(hosts: Vec<LabHost>, guests: &'static [LabGuest], interrupt: &CancellationFlag) -> Self {
+    pub fn new(hosts: Vec<LabNamespaceHost>, guests: &'static [LabGuest], interrupt: &CancellationFlag) -> Self {
         Self { hosts, guests, interrupt: interrupt.clone() }
     }
 
@@ -48,7 +48,7 @@ impl LabNodes {
 
     /// The hosts on which commands run.
     #[must_use]
-    pub fn hosts(&self) -> &[LabHost] {
+    pub fn hosts(&self) -> &[LabNamespaceHost] {
         &self.hosts
     }
 

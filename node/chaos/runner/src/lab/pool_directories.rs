@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::{
     child_process::run_checked,
     cluster::inventory::POOLS,
-    lab::{guests::node, teardown_watchdog::TeardownWatchdog},
+    lab::{guest_definitions::node, teardown_watchdog::TeardownWatchdog},
 };
 
 /// Size of each sparse image, in bytes.

@@ -15,7 +15,7 @@ use std::{
 };
 
 use pollux_api::{ApiError, CreateVm, ErrorCode, Phase, VmView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use pollux_probe::guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT};
 use serde_json::json;
 
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     cancellation_flag::CancellationFlag,
-    lab::guests::KERNEL_OPTIONS,
+    lab::guest_definitions::KERNEL_OPTIONS,
     observe::{guest_monitor::BOOT_TIMEOUT, reachability_prober},
     scenario::scenario_file::CanaryVmSpec,
 };
@@ -111,7 +111,7 @@ impl CanaryVms {
         let request = request(canary, guest, &self.run)?;
         // Set first, in case the response is lost.
         self.may_exist = true;
-        let created = endpoints.send_once(None, async |client: &Client| client.create_vm(&request).await)?;
+        let created = endpoints.send_once(None, async |client: &ApiClient| client.create_vm(&request).await)?;
         if let Some(first) = created.waits_for.iter().flatten().next() {
             let reason = format!("VM {name} cannot start on {}: {}", created.home, first.what);
             return Err(ApiError::new(ErrorCode::HostIncompatible, reason)
@@ -284,7 +284,7 @@ fn wait_for_guest(target: SocketAddr, interrupt: &CancellationFlag) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::guests::LabGuestProtection;
+    use crate::lab::guest_definitions::LabGuestProtection;
 
     fn canary() -> CanaryVmSpec {
         let address = "192.0.2.30/24".parse().unwrap();

@@ -4,7 +4,7 @@ use pollux_api::ChaosView;
 
 use crate::{
     cluster::cli_json::{ClusterStatusJson, Vm, secondary_on},
-    lab::guests::LabGuestProtection,
+    lab::guest_definitions::LabGuestProtection,
     scenario::{scenario_file::CanaryVmSpec, victims::VictimResolver},
 };
 

@@ -8,7 +8,7 @@ use std::{
 use pollux_api::{
     ApiError, ChaosView, ClusterView, ErrorCode, ErrorKind, EventsView, FaultForecast, InjectFault, StopVm, VmView,
 };
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use serde::{Serialize, de::DeserializeOwned};
 use tempfile::TempDir;
 use tokio::{
@@ -42,7 +42,7 @@ pub(super) struct DaemonEndpoints {
 struct DaemonEndpoint {
     /// Name of its node.
     node: String,
-    client: Client,
+    client: ApiClient,
     /// Its host, as `ssh` knows it; `None`: this one.
     host: Option<String>,
     tunnel: Option<SshTunnel>,
@@ -61,7 +61,7 @@ impl DaemonEndpoints {
         let mut endpoints =
             Self { endpoints: Vec::new(), runtime, cluster: None, remote_socket: socket.to_owned(), dir };
         if via.is_empty() {
-            endpoints.add(Client::new(socket), None, None)?;
+            endpoints.add(ApiClient::new(socket), None, None)?;
         }
         for (number, host) in via.iter().enumerate() {
             let local = endpoints.dir.path().join(format!("{number}.sock"));
@@ -69,12 +69,12 @@ impl DaemonEndpoints {
                 let todo = format!("`ssh {host}` must work without a prompt: log in once manually, or use ssh-agent");
                 ApiError::new(ErrorCode::DaemonUnreachable, format!("{:#}", anyhow::Error::from(error))).todo(todo)
             })?;
-            endpoints.add(Client::new(tunnel.socket()), Some(host), Some(tunnel))?;
+            endpoints.add(ApiClient::new(tunnel.socket()), Some(host), Some(tunnel))?;
         }
         Ok(endpoints)
     }
 
-    fn add(&mut self, client: Client, host: Option<&String>, tunnel: Option<SshTunnel>) -> ApiResult<()> {
+    fn add(&mut self, client: ApiClient, host: Option<&String>, tunnel: Option<SshTunnel>) -> ApiResult<()> {
         let result = self.runtime.block_on(client.cluster());
         let response = result.map_err(|error| unreachable_error(host, &error))?;
         if *self.cluster.get_or_insert_with(|| response.id.clone()) != response.id {
@@ -109,7 +109,7 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// None responds, or one rejects the request, as the others would.
-    fn query<T>(&self, except: Option<&str>, request: impl AsyncFn(&Client) -> ApiResult<T>) -> ApiResult<T> {
+    fn query<T>(&self, except: Option<&str>, request: impl AsyncFn(&ApiClient) -> ApiResult<T>) -> ApiResult<T> {
         let unreachable = |what: String| ApiError::new(ErrorCode::DaemonUnreachable, what);
         let mut last = unreachable("no other daemon is available".to_owned());
         for endpoint in self.endpoints.iter().filter(|endpoint| except != Some(endpoint.node.as_str())) {
@@ -124,7 +124,7 @@ impl DaemonEndpoints {
     }
 
     /// Sends a request to the daemon of `node`. `None` if it is dead, fails, or is not an endpoint.
-    pub(super) fn send_to<T>(&self, node: &str, request: impl AsyncFn(&Client) -> ApiResult<T>) -> Option<T> {
+    pub(super) fn send_to<T>(&self, node: &str, request: impl AsyncFn(&ApiClient) -> ApiResult<T>) -> Option<T> {
         let endpoint = self.endpoints.iter().find(|endpoint| endpoint.node == node)?;
         self.runtime.block_on(async { time::timeout(QUERY_TIMEOUT, request(&endpoint.client)).await }).ok()?.ok()
     }
@@ -137,7 +137,7 @@ impl DaemonEndpoints {
     pub(super) fn send_once<T>(
         &self,
         except: Option<&str>,
-        request: impl AsyncFn(&Client) -> ApiResult<T>,
+        request: impl AsyncFn(&ApiClient) -> ApiResult<T>,
     ) -> ApiResult<T> {
         let client = self.responsive_client(except)?;
         self.runtime.block_on(request(&client))
@@ -147,8 +147,8 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// There is none.
-    pub(super) fn responsive_client(&self, except: Option<&str>) -> ApiResult<Client> {
-        self.query(except, async |client: &Client| client.chaos().await.map(|_| client.clone()))
+    pub(super) fn responsive_client(&self, except: Option<&str>) -> ApiResult<ApiClient> {
+        self.query(except, async |client: &ApiClient| client.chaos().await.map(|_| client.clone()))
     }
 
     /// The current cluster state, from any node other than `except`.
@@ -165,7 +165,7 @@ impl DaemonEndpoints {
     /// # Errors
     /// No daemon responds.
     pub(super) fn vms(&self) -> ApiResult<Vec<VmView>> {
-        self.query(None, Client::vms)
+        self.query(None, ApiClient::vms)
     }
 
     /// Powers a VM off and deletes it.
@@ -174,7 +174,7 @@ impl DaemonEndpoints {
     /// No daemon responds, or the VM is still stopping.
     pub(super) fn delete(&self, name: &str) -> ApiResult<()> {
         let force = StopVm { force: true };
-        self.send_once(None, async |client: &Client| {
+        self.send_once(None, async |client: &ApiClient| {
             // If the stop fails, so does the delete.
             let _ = client.stop_vm(name, &force).await;
             client.delete_vm(name).await.map(drop)
@@ -186,7 +186,7 @@ impl DaemonEndpoints {
     /// # Errors
     /// No daemon responds, or there is no such node.
     pub(super) fn forecast(&self, fault: &InjectFault) -> ApiResult<FaultForecast> {
-        self.query(None, async |client: &Client| client.forecast_fault(fault).await)
+        self.query(None, async |client: &ApiClient| client.forecast_fault(fault).await)
     }
 
     /// Events after number `after`, or all retained ones.
@@ -194,11 +194,11 @@ impl DaemonEndpoints {
     /// # Errors
     /// No daemon responds.
     pub(super) fn events(&self, after: Option<u64>) -> ApiResult<EventsView> {
-        self.query(None, async |client: &Client| client.events(after, Duration::ZERO).await)
+        self.query(None, async |client: &ApiClient| client.events(after, Duration::ZERO).await)
     }
 }
 
-async fn fetch_state(client: &Client) -> ApiResult<(ClusterView, Vec<VmView>, ChaosView)> {
+async fn fetch_state(client: &ApiClient) -> ApiResult<(ClusterView, Vec<VmView>, ChaosView)> {
     Ok((client.cluster().await?, client.vms().await?, client.chaos().await?))
 }
 

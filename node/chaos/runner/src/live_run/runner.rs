@@ -7,7 +7,7 @@ use std::{
 };
 
 use pollux_api::{AbortFaults, ApiError, ErrorKind, EventView, InjectFault};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use super::{
     RealHostChaosRun,
@@ -30,7 +30,7 @@ use crate::{
         recorder::ChaosRunRecorder,
     },
     output::formatting::whole_ms,
-    scenario::schedule::{FaultScript, NextFaultRound},
+    scenario::schedule::{NextFaultRound, ScenarioPlayback},
 };
 
 /// Interval between polls of the cluster.
@@ -98,7 +98,7 @@ impl<'a> RealHostChaosRunner<'a> {
     }
 
     /// Runs until the scenario ends, time is up or a stop condition occurs.
-    pub(super) fn run_scenario(mut self, out: &Path, time: Option<Duration>) -> (ChaosRunRecord, FaultScript) {
+    pub(super) fn run_scenario(mut self, out: &Path, time: Option<Duration>) -> (ChaosRunRecord, ScenarioPlayback) {
         while time.is_none_or(|time| self.log.started.elapsed() < time) {
             match self.run_next(out) {
                 Ok(true) => {}
@@ -277,7 +277,7 @@ impl<'a> RealHostChaosRunner<'a> {
     fn inject(&self, resolved: &ResolvedFault, history: &mut PostFaultObservations) -> InjectResult {
         let node = resolved.unreliable_node();
         let begun =
-            self.run.endpoints.send_once(node, async |client: &Client| client.inject_fault(&resolved.request).await);
+            self.run.endpoints.send_once(node, async |client: &ApiClient| client.inject_fault(&resolved.request).await);
         if let Err(error) = begun {
             let may_have_begun = error.kind == ErrorKind::Unknown;
             if !may_have_begun || self.snapshot(node)?.chaos.fault.is_none() {
@@ -329,7 +329,7 @@ impl<'a> RealHostChaosRunner<'a> {
     fn abort(&self, resolved: &ResolvedFault) {
         let node = &resolved.node;
         let request = AbortFaults { operator: OPERATOR.to_owned() };
-        let abort = async |client: &Client| client.abort_faults(&request).await;
+        let abort = async |client: &ApiClient| client.abort_faults(&request).await;
         // Try the node itself first: it may be cut off from the others.
         let response = self.run.endpoints.send_to(node, abort);
         let aborted = response.map_or_else(|| self.run.endpoints.send_once(resolved.unreliable_node(), abort), Ok);

@@ -33,7 +33,7 @@ pub struct DurabilityFindings {
 }
 
 #[derive(Debug, Default)]
-struct WorkloadState {
+struct DurabilityWorkloadState {
     /// All boot IDs seen, in order. The last is current.
     boots: Vec<String>,
     /// The highest number of each block that the guest said is on stable storage.
@@ -41,7 +41,7 @@ struct WorkloadState {
     findings: DurabilityFindings,
 }
 
-impl WorkloadState {
+impl DurabilityWorkloadState {
     /// Adds an error unless it is a duplicate.
     fn add_error(&mut self, what: String) {
         if !self.findings.errors.contains(&what) {
@@ -53,7 +53,7 @@ impl WorkloadState {
 /// The workload thread. After a drop it exits at its next response or timeout.
 #[derive(Debug)]
 pub struct DurabilityWorkload {
-    state: Arc<Mutex<WorkloadState>>,
+    state: Arc<Mutex<DurabilityWorkloadState>>,
     stop: CancellationFlag,
 }
 
@@ -96,7 +96,7 @@ impl Drop for DurabilityWorkload {
 fn run_session(
     address: SocketAddr,
     disk: &str,
-    state: &Mutex<WorkloadState>,
+    state: &Mutex<DurabilityWorkloadState>,
     stop: &CancellationFlag,
 ) -> io::Result<()> {
     let mut guest = GuestProbeConnection::connect(address, RESPONSE_TIMEOUT)?;
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn lost_block_is_reported_despite_newer_blocks() {
-        let state = Mutex::new(WorkloadState { flushed: vec![5, 5], ..WorkloadState::default() });
+        let state = Mutex::new(DurabilityWorkloadState { flushed: vec![5, 5], ..DurabilityWorkloadState::default() });
         let stop = CancellationFlag::default();
         assert!(run_session(guest("b1", "5 6"), "vda", &state, &stop).is_err(), "the connection ended");
         assert_eq!(state.lock().findings, DurabilityFindings { boots: vec!["b1".into()], errors: Vec::new() });
@@ -223,7 +223,10 @@ mod tests {
 
     #[test]
     fn earlier_boot_is_not_a_reboot() {
-        let state = Mutex::new(WorkloadState { boots: vec!["b1".into(), "b2".into()], ..WorkloadState::default() });
+        let state = Mutex::new(DurabilityWorkloadState {
+            boots: vec!["b1".into(), "b2".into()],
+            ..DurabilityWorkloadState::default()
+        });
         assert!(run_session(guest("b1", "1"), "vda", &state, &CancellationFlag::default()).is_ok());
         let findings = state.lock().findings.clone();
         assert!(findings.boots.is_empty() && findings.errors[0].contains("earlier boot b1"), "{findings:?}");

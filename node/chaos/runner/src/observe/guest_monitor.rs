@@ -8,13 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 use pollux_probe::{
     blackout::{BlackoutProbe, BlackoutReport},
     guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT},
     instrument::ProbeInstrument as _,
     ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
-    linearizability_clients::{RegisterProbe, RegisterProbeOptions, RegisterProbeReport},
+    linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe, LinearizabilityReport},
 };
 
 use crate::{
@@ -50,7 +50,7 @@ const WRITE_BURST: Duration = Duration::from_millis(800);
 /// The instruments of one guest, running.
 #[derive(Debug)]
 pub struct GuestProbeSet {
-    lan: LabHost,
+    lan: LabNamespaceHost,
     address: Ipv4Addr,
     /// Its Ethernet address.
     mac: String,
@@ -60,7 +60,7 @@ pub struct GuestProbeSet {
     /// `None` only while this is dropped.
     ledger: Option<AckLedgerProbe>,
     /// Likewise.
-    registers: Option<RegisterProbe>,
+    registers: Option<LinearizabilityProbe>,
     blackout: BlackoutProbe,
     /// When probing started, in Unix milliseconds.
     began_ms: u64,
@@ -74,7 +74,7 @@ pub struct GuestObservations {
     /// Acknowledged and lost requests.
     pub ledger: AckLedgerReport,
     /// The linearizability check.
-    pub registers: RegisterProbeReport,
+    pub registers: LinearizabilityReport,
     /// Outages.
     pub blackout: BlackoutReport,
     /// When probing started, in Unix milliseconds.
@@ -93,7 +93,7 @@ impl GuestProbeSet {
     /// # Errors
     /// A socket or the namespace cannot be opened.
     pub fn start(
-        lan: &LabHost,
+        lan: &LabNamespaceHost,
         address: Ipv4Addr,
         mac: &str,
         disk: &'static str,
@@ -181,7 +181,7 @@ impl Drop for GuestProbeSet {
 }
 
 /// Runs `work` in the clients' network.
-fn as_client<T: Send>(lan: &LabHost, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn as_client<T: Send>(lan: &LabNamespaceHost, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     lan.in_netns(work).map_err(io::Error::other)?
 }
 
@@ -208,7 +208,7 @@ pub enum GuestReadyTimeout {
 /// # Errors
 /// The guest's last response, or why there was none.
 pub fn wait_for_guest(
-    lan: &LabHost,
+    lan: &LabNamespaceHost,
     address: Ipv4Addr,
     interrupt: &CancellationFlag,
     is_ready: impl Fn(&GuestHelloReply) -> bool,
@@ -240,10 +240,10 @@ pub(crate) fn read_back(ledger: Option<AckLedgerProbe>) -> u64 {
     report.lost_acks + report.unverified
 }
 
-fn registers(address: Ipv4Addr, since: Instant) -> RegisterProbe {
+fn registers(address: Ipv4Addr, since: Instant) -> LinearizabilityProbe {
     let (target, timeout) = ((address, TCP_PORT).into(), CLIENT_TIMEOUT);
     let (clients, requests_per_second) = (CLIENTS, CLIENT_REQUESTS);
-    RegisterProbe::start(RegisterProbeOptions { target, clients, requests_per_second, timeout, since })
+    LinearizabilityProbe::start(LinearizabilityOptions { target, clients, requests_per_second, timeout, since })
 }
 
 fn check_integrity(address: SocketAddr, disk: &str, size_bytes_min: u64) -> io::Result<Vec<String>> {

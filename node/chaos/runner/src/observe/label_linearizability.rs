@@ -13,8 +13,8 @@ use std::{
 
 use parking_lot::Mutex;
 use pollux_api::{ErrorKind, LabelNode};
-use pollux_http::client::Client;
-use pollux_lab::LabHost;
+use pollux_http::client::ApiClient;
+use pollux_lab::LabNamespaceHost;
 use pollux_probe::linearizability::RegisterHistories;
 use tokio::{runtime, task::JoinSet, time};
 
@@ -38,7 +38,7 @@ pub struct LabelLinearizabilityProbe {
 
 struct LabelLinearizabilityClient {
     number: usize,
-    client: Client,
+    client: ApiClient,
     pause: Duration,
     histories: Arc<Mutex<RegisterHistories>>,
     /// Times count from here.
@@ -50,14 +50,14 @@ impl LabelLinearizabilityProbe {
     ///
     /// # Errors
     /// The runtime cannot be created.
-    pub fn start(hosts: &[LabHost], started: Instant) -> io::Result<Self> {
+    pub fn start(hosts: &[LabNamespaceHost], started: Instant) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let users = Self { histories: Arc::default(), stop: CancellationFlag::default() };
-        let sockets: Vec<PathBuf> = hosts.iter().filter_map(LabHost::socket).collect();
+        let sockets: Vec<PathBuf> = hosts.iter().filter_map(LabNamespaceHost::socket).collect();
         let pause = REQUEST_INTERVAL * u32::try_from(sockets.len()).unwrap_or(u32::MAX);
         let user = |(number, socket): (usize, PathBuf)| LabelLinearizabilityClient {
             number,
-            client: Client::new(socket),
+            client: ApiClient::new(socket),
             pause,
             histories: Arc::clone(&users.histories),
             started,

@@ -6,11 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 
 /// The network namespace of a node, as a path.
 #[must_use]
-pub fn netns(host: &LabHost) -> PathBuf {
+pub fn netns(host: &LabNamespaceHost) -> PathBuf {
     Path::new("/run/netns").join(host.namespace())
 }
 
@@ -18,7 +18,7 @@ pub fn netns(host: &LabHost) -> PathBuf {
 ///
 /// # Errors
 /// The namespace or `/proc` cannot be read.
-pub fn qemu_pids(host: &LabHost) -> io::Result<Vec<i32>> {
+pub fn qemu_pids(host: &LabNamespaceHost) -> io::Result<Vec<i32>> {
     find_pids(host, "qemu-system")
 }
 
@@ -26,7 +26,7 @@ pub fn qemu_pids(host: &LabHost) -> io::Result<Vec<i32>> {
 ///
 /// # Errors
 /// The node's namespace or the list of processes cannot be read.
-pub fn find_pids(host: &LabHost, name: &str) -> io::Result<Vec<i32>> {
+pub fn find_pids(host: &LabNamespaceHost, name: &str) -> io::Result<Vec<i32>> {
     let wanted = fs::metadata(netns(host))?;
     let numbers = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     // A process that exits during the scan is skipped.

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use tokio::{
     runtime::{Builder, Runtime},
     time::{sleep, timeout},
@@ -27,7 +27,7 @@ impl ReconnectingVncViewer {
         runtime.spawn(async move {
             for socket in sockets.iter().cycle() {
                 // Faults end the connection all the time.
-                let _ = watch(&Client::new(socket), vm, || _ = seen.try_send(())).await;
+                let _ = watch(&ApiClient::new(socket), vm, || _ = seen.try_send(())).await;
                 sleep(INTERVAL).await;
             }
         });
@@ -42,7 +42,7 @@ impl Drop for ReconnectingVncViewer {
     }
 }
 
-async fn watch(client: &Client, vm: &str, seen: impl Fn()) -> io::Result<()> {
+async fn watch(client: &ApiClient, vm: &str, seen: impl Fn()) -> io::Result<()> {
     let stream = client.screen(vm).await.map_err(io::Error::other)?;
     let mut viewer = timeout(TIMEOUT, pollux_vnc::HeadlessViewer::new(stream)).await??;
     loop {

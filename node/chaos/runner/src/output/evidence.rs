@@ -7,13 +7,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use pollux_lab::LabHost;
+use pollux_lab::LabNamespaceHost;
 
 use crate::{
     child_process::run_checked,
     cluster::inventory::to_args,
     judge::record::{FaultEffectOnVm, FaultRoundRecord},
-    lab::{guests::LabGuestProtection, testbed::ChaosTestbed},
+    lab::{guest_definitions::LabGuestProtection, lab_setup::ChaosTestbed},
 };
 
 /// Lockstep outage that triggers a trace, in milliseconds: longer than a failover with an election.
@@ -58,7 +58,7 @@ pub fn preserve(testbed: ChaosTestbed, to: &Path, journal: &[String]) -> Result<
     fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     fs::write(to.join("journal.txt"), journal.join("\n") + "\n").context("cannot write the journal")?;
     let nodes = testbed.nodes.uninterruptible();
-    let bundle = |host: &LabHost| to.join(format!("{}.tar.gz", host.name())).to_string_lossy().into_owned();
+    let bundle = |host: &LabNamespaceHost| to.join(format!("{}.tar.gz", host.name())).to_string_lossy().into_owned();
     for (via, host) in nodes.hosts().iter().enumerate() {
         // A broken daemon yields no bundle; its state directory is saved below.
         let _ = nodes.run(via, &to_args(&["debug", "bundle", "--out", &bundle(host)]));

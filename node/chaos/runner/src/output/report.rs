@@ -10,7 +10,7 @@ use crate::{
         record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, OutageLimits, PostFaultRecoveryResult},
         verdict::judge,
     },
-    lab::guests::LabGuestProtection,
+    lab::guest_definitions::LabGuestProtection,
     output::{formatting::format_ms, journal::format_elapsed, stats::ChaosStats},
 };
 

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use crate::{
     judge::record::ChaosRunRecord,
     output::{html_report::render_html, junit::junit},
-    scenario::schedule::FaultScript,
+    scenario::schedule::ScenarioPlayback,
 };
 
 /// Makes sure that the files of a run can be written, before any time goes into it.
@@ -29,7 +29,7 @@ pub fn prepare(out: &Path, junit_path: Option<&Path>) -> Result<()> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write_scenario(out: &Path, script: Option<&FaultScript>) -> Result<()> {
+pub fn write_scenario(out: &Path, script: Option<&ScenarioPlayback>) -> Result<()> {
     let Some(script) = script else { return Ok(()) };
     let text = format!(
         "# This repeats the run. Options of `pollux chaos run` were: {}\n{}",
@@ -47,7 +47,7 @@ pub fn write_all(
     out: &Path,
     junit_path: Option<&Path>,
     record: &mut ChaosRunRecord,
-    script: Option<&FaultScript>,
+    script: Option<&ScenarioPlayback>,
 ) -> Result<PathBuf> {
     write_scenario(out, script)?;
     record.repeat = vec![match script {

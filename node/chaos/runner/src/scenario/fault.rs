@@ -5,7 +5,7 @@ use std::time::Duration;
 use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
 
-use crate::lab::guests::{GUESTS, node};
+use crate::lab::guest_definitions::{GUESTS, node};
 
 /// A fault to inject into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use pollux_state::chaos::FaultKind;
 use rand::{Rng, seq::SliceRandom as _};
 
 use crate::{
-    lab::guests::{GUESTS, LabGuestProtection},
+    lab::guest_definitions::{GUESTS, LabGuestProtection},
     scenario::{
         fault::Fault,
         operator_job::{OperatorJob, OperatorJobKind},

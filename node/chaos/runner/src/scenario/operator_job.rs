@@ -10,7 +10,7 @@ use crate::{
         cli_json::Volume,
         inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, to_args},
     },
-    lab::guests::{GUESTS, LabGuestProtection},
+    lab::guest_definitions::{GUESTS, LabGuestProtection},
 };
 
 /// A volume grows by so many bytes each time, up to [`SIZE_BYTES_MAX`].

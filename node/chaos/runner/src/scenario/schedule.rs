@@ -22,7 +22,7 @@ pub enum FaultSchedule {
     /// Endless random faults with concurrent operator jobs.
     Random(Box<FaultRoundGenerator<StdRng>>),
     /// A scenario file.
-    FaultScript(Box<FaultScript>),
+    FaultScript(Box<ScenarioPlayback>),
 }
 
 /// The next step of a run, whose rounds are of type `T`.
@@ -38,7 +38,7 @@ pub enum NextFaultRound<T = PlannedFaultRound> {
 
 /// A scenario file that is being played.
 #[derive(Clone, Debug)]
-pub struct FaultScript {
+pub struct ScenarioPlayback {
     file: ScenarioFile,
     randomizer: FaultRandomizer,
     /// Faults so far, with all random choices resolved.
@@ -47,7 +47,7 @@ pub struct FaultScript {
     options: String,
 }
 
-impl FaultScript {
+impl ScenarioPlayback {
     /// Plays `file` in a cluster of these nodes and VMs. `seed` fills in what the file omits.
     #[must_use]
     pub fn new(file: ScenarioFile, seed: u64, nodes: &[String], vms: &[WatchedVmRecord]) -> Self {
@@ -175,7 +175,7 @@ impl FaultSchedule {
 
     /// The scenario file, if it is one.
     #[must_use]
-    pub fn script(&self) -> Option<&FaultScript> {
+    pub fn script(&self) -> Option<&ScenarioPlayback> {
         match self {
             Self::Random(_) => None,
             Self::FaultScript(script) => Some(script),
@@ -188,19 +188,19 @@ mod tests {
     use super::*;
     use crate::{
         fixtures::{healthy_cluster, watched_vms},
-        lab::guests::{PROTECTED_GUESTS, guests},
+        lab::guest_definitions::{PROTECTED_GUESTS, guests},
     };
 
-    fn script(text: &str) -> FaultScript {
+    fn script(text: &str) -> ScenarioPlayback {
         let vms = watched_vms(&["c-lockstep", "c-restart1"]);
-        FaultScript::new(text.parse().unwrap(), 7, &["n1", "n2", "n3"].map(String::from), &vms)
+        ScenarioPlayback::new(text.parse().unwrap(), 7, &["n1", "n2", "n3"].map(String::from), &vms)
     }
 
-    fn next(script: &mut FaultScript) -> NextFaultRound {
+    fn next(script: &mut ScenarioPlayback) -> NextFaultRound {
         script.next(|number, entry| round(number, entry, &healthy_cluster()))
     }
 
-    fn texts(script: &mut FaultScript, most: usize) -> Vec<String> {
+    fn texts(script: &mut ScenarioPlayback, most: usize) -> Vec<String> {
         let mut texts = Vec::new();
         while texts.len() < most {
             match next(script) {

@@ -7,7 +7,7 @@ use pollux_state::chaos::FaultKind;
 
 use crate::{
     cluster::inventory::ClusterInventory,
-    lab::guests::{GUESTS, LabGuest, LabGuestProtection},
+    lab::guest_definitions::{GUESTS, LabGuest, LabGuestProtection},
     scenario::{
         fault::Fault,
         generator::PlannedFaultRound,
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{
         fixtures::{error_text, fault_entry, healthy_cluster},
-        lab::guests::guests,
+        lab::guest_definitions::guests,
     };
 
     fn resolve(fault: FaultKind, on: &str) -> Result<String, FaultTargetError> {

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use pollux_replication::{
-    ExpectedSource, LockstepPrimary, PairChangeRequest, PairSuccessorSession, ReplicationSink, ReusedSecondaryCopy,
+    ExpectedSourceSession, LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairGuestCopy,
+    ReplicationSink,
 };
 use pollux_state::id::{Generation, NodeId, OpId, Owner};
 use pollux_vm::VmEvent;
@@ -60,7 +61,7 @@ impl VmActor {
     /// This node has been the owner, and is the secondary now.
     pub(super) async fn step_down(&mut self, op: OpId, from: Owner, generation: Generation) {
         let memory = self.guest.borrow().as_ref().map(|guest| guest.memory());
-        let reuse = |(memory, state)| ReusedSecondaryCopy { memory, state, since: Instant::now() };
+        let reuse = |(memory, state)| PreviousPairGuestCopy { memory, state, since: Instant::now() };
         let kept = memory.zip(self.end_old_pair()).map(reuse);
         if self.admit_kept(op, from, generation, kept) {
             self.launch(GuestInitialState::SameMemory, generation).await;
@@ -83,13 +84,19 @@ impl VmActor {
     }
 
     /// `false`: nothing was kept, and the core is told.
-    fn admit_kept(&mut self, op: OpId, from: Owner, generation: Generation, kept: Option<ReusedSecondaryCopy>) -> bool {
+    fn admit_kept(
+        &mut self,
+        op: OpId,
+        from: Owner,
+        generation: Generation,
+        kept: Option<PreviousPairGuestCopy>,
+    ) -> bool {
         let Some(kept) = kept else {
             self.begin_session();
             self.fail_later(VmEvent::MachineFailed("its copy is incomplete".into()));
             return false;
         };
-        let expected = ExpectedSource { vm: self.vm, op, from, generation };
+        let expected = ExpectedSourceSession { vm: self.vm, op, from, generation };
         self.admit(expected, |services, expected, events| {
             ReplicationSink::for_next_pair(services, expected, events, kept)
         });

@@ -6,11 +6,11 @@ use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_state::{
     Command, Outcome, Proposal, VmCommand, feature_level::FAILOVERS_SINCE, id::OpId, limits::CONFIRMATION_AGE_MS,
 };
-use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedStateView, VmTimeouts};
+use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedState, VmTimeouts};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{super::outage_timer::PendingOutage, VmActor, VmActorMessage};
+use super::{super::outage_timer::OutageAwaitingTraffic, VmActor, VmActorMessage};
 
 /// Maximum time for one attempt to propose or to read, in milliseconds. The next follows with the same id.
 const ATTEMPT_MS: u64 = 1_000;
@@ -76,7 +76,7 @@ impl VmActor {
     }
 
     /// Records the phases of an outage in the log, once the guest has sent a frame.
-    pub(super) fn report_outage(&self, pending: PendingOutage) {
+    pub(super) fn report_outage(&self, pending: OutageAwaitingTraffic) {
         let Some(guest) = self.guest() else { return };
         if self.applied.borrow().state.level < FAILOVERS_SINCE {
             return;
@@ -124,7 +124,7 @@ impl VmActor {
                         let took_ms = u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX);
                         let view = {
                             let applied = applied.borrow();
-                            VmReplicatedStateView::from_state(&applied.state, applied.applied, vm)
+                            VmReplicatedState::from_state(&applied.state, applied.applied, vm)
                         };
                         // The core must see the state that was read before it learns that this is current.
                         if sender.send(VmActorMessage::Event(VmEvent::ViewUpdated(view))).await.is_ok() {

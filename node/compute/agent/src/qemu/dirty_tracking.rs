@@ -1,7 +1,7 @@
 //! Tracks a guest's dirty pages, for any number of readers.
 
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::{DirtyTrackingHandles, TrackingUnavailable};
+use pollux_qemu::{DirtyTrackingHandles, DirtyTrackingUnavailable};
 use pollux_replication::{
     GuestOperationError, GuestResult,
     dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
@@ -10,13 +10,13 @@ use pollux_replication::{
 use super::{error_context, video_memory_copy::VideoMemoryCopy};
 
 /// The tracker and its readers.
-pub(super) struct DirtyTracking {
-    tracker: TrackerState,
+pub(super) struct SharedDirtyTracker {
+    tracker: DirtyTrackerState,
     readers: DirtyPageReaders,
     video: Option<VideoMemoryCopy>,
 }
 
-enum TrackerState {
+enum DirtyTrackerState {
     /// Tracking is impossible, for this reason.
     Refused(GuestOperationError),
     /// Tracking was not needed yet.
@@ -26,14 +26,15 @@ enum TrackerState {
     Attached(DirtyTracker),
 }
 
-impl DirtyTracking {
+impl SharedDirtyTracker {
     /// For a machine whose writes can be tracked, or the reason why not.
     pub(super) fn new(
-        tracking: Result<DirtyTrackingHandles, TrackingUnavailable>,
+        tracking: Result<DirtyTrackingHandles, DirtyTrackingUnavailable>,
         video: Option<VideoMemoryCopy>,
     ) -> Self {
-        let tracker =
-            tracking.map_err(GuestOperationError::new).map_or_else(TrackerState::Refused, TrackerState::Unused);
+        let tracker = tracking
+            .map_err(GuestOperationError::new)
+            .map_or_else(DirtyTrackerState::Refused, DirtyTrackerState::Unused);
         Self { tracker, readers: DirtyPageReaders::default(), video }
     }
 
@@ -46,21 +47,21 @@ impl DirtyTracking {
     pub(super) fn sync_video(&mut self, pages: u64) -> GuestResult<()> {
         match (&self.video, &self.tracker) {
             (None, _) => Ok(()),
-            (Some(_), TrackerState::Attached(_)) => self.scan(pages).map(drop),
-            (Some(video), TrackerState::Unused(_) | TrackerState::Refused(_)) => video.copy_all(),
+            (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
+            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
         }
     }
 
     /// Begins to track. `false`: that has begun before, or is impossible.
     pub(super) fn attach(&mut self, memory: &GuestMemory) -> GuestResult<bool> {
-        let failed = TrackerState::Refused(GuestOperationError::new("dirty page tracking could not be started"));
+        let failed = DirtyTrackerState::Refused(GuestOperationError::new("dirty page tracking could not be started"));
         match std::mem::replace(&mut self.tracker, failed) {
-            TrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
+            DirtyTrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
-                self.tracker = TrackerState::Attached(attached);
+                self.tracker = DirtyTrackerState::Attached(attached);
                 Ok(true)
             }
-            other @ (TrackerState::Attached(_) | TrackerState::Refused(_)) => {
+            other @ (DirtyTrackerState::Attached(_) | DirtyTrackerState::Refused(_)) => {
                 self.tracker = other;
                 Ok(false)
             }
@@ -79,9 +80,11 @@ impl DirtyTracking {
     /// Gives every reader the pages that were written since the last scan, of all `pages`. Returns their number.
     pub(super) fn scan(&mut self, pages: u64) -> GuestResult<u64> {
         let tracker = match &mut self.tracker {
-            TrackerState::Attached(tracker) => tracker,
-            TrackerState::Refused(why) => return Err(why.clone()),
-            TrackerState::Unused(_) => return Err(GuestOperationError::new("dirty page tracking has not started")),
+            DirtyTrackerState::Attached(tracker) => tracker,
+            DirtyTrackerState::Refused(why) => return Err(why.clone()),
+            DirtyTrackerState::Unused(_) => {
+                return Err(GuestOperationError::new("dirty page tracking has not started"));
+            }
         };
         let mut found = PageSet::empty(pages);
         self.video.iter_mut().try_for_each(|video| video.track(tracker, &mut found))?;

@@ -2,7 +2,7 @@
 //!
 //! Drives live as long as the machine. A booting machine needs its volumes from the start. A standby gets them on
 //! resume, as does a guest whose ownership left this node and returned: volumes are reopened at each generation (safety
-//! rule 4). UEFI variables are on a volume too, behind a [`FirmwareFlash`](pollux_volume::FirmwareFlash), and so is TPM
+//! rule 4). UEFI variables are on a volume too, behind a [`FirmwareNvram`](pollux_volume::FirmwareNvram), and so is TPM
 //! state, behind a [`TpmSaver`].
 
 mod lockstep;
@@ -19,10 +19,10 @@ use pollux_qemu::{CdromNbdSocket, DiskNbdSocket, FirmwareFd};
 use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
-    vm::{Disk, DiskRole},
+    vm::{AttachedDisk, DiskRole},
 };
 use pollux_volume::{
-    DriveHandle, DriveStats, FirmwareFlashHandle, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover,
+    DriveHandle, DriveStats, NvramSaveObserver, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover,
 };
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::Serialize;
@@ -62,7 +62,7 @@ pub(super) struct GuestDrives {
     disks: Option<Arc<dyn VolumeProvider>>,
     state: SyncMutex<GuestDrivesState>,
     /// The volumes for which the guest does not wait: those of its firmware's variables, and of its TPM.
-    flash_volumes: Vec<(VolumeId, FirmwareFlashHandle)>,
+    flash_volumes: Vec<(VolumeId, NvramSaveObserver)>,
     /// The reason why its TPM has failed.
     tpm_failure: watch::Sender<Option<String>>,
     /// See [`TpmVolume::busy`].
@@ -215,7 +215,7 @@ impl GuestDrives {
     /// An empty drive for a volume, with both ends of its connection to QEMU.
     fn prepare(
         &self,
-        &Disk { volume, role }: &Disk,
+        &AttachedDisk { volume, role }: &AttachedDisk,
         vm: String,
     ) -> GuestResult<(AttachedDrive, QemuFacingDrive, DriveServer, OwnedFd)> {
         let (facing, drive) = QemuFacingDrive::empty(self.disks()?.size(volume)?);
@@ -361,7 +361,7 @@ impl GuestDrives {
     pub(super) async fn add(
         &self,
         generation: Generation,
-        disk: &Disk,
+        disk: &AttachedDisk,
         slot: Option<usize>,
     ) -> GuestResult<Option<OwnedFd>> {
         let _under = self.open_generation.lock().await;
@@ -771,7 +771,7 @@ mod tests {
         let set = InSyncSet { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), retiring: [].into() };
         let node = Arc::new(TestNode { to, set: watch::Sender::new(set), opened: AtomicU64::new(0) });
         let drives = GuestDrives::empty(VmId(1), Some(node.clone()));
-        let (attached, drive, server, qemu) = drives.prepare(&Disk::data(VolumeId(1)), "web".into()).unwrap();
+        let (attached, drive, server, qemu) = drives.prepare(&AttachedDisk::data(VolumeId(1)), "web".into()).unwrap();
         drives.tasks.spawn(server.serve_disk(drive));
         drives.state().drives.push(AttachedDrive { slot: Some(0), ..attached });
         (drives, node, (directory, qemu))

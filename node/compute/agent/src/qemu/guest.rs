@@ -43,8 +43,8 @@ use super::{
     super::hypervisor_traits::{
         ConsoleWriteResult, Guest, GuestInitialState, GuestResourceUsage, GuestResumeError, HotplugError, KeptGuestInfo,
     },
-    GuestLaunchRequest, MachineFactory, blocking, destroy_cgroup,
-    dirty_tracking::DirtyTracking,
+    GuestLaunchRequest, QemuMachineFactory, blocking, destroy_cgroup,
+    dirty_tracking::SharedDirtyTracker,
     driver_init_wait::DeviceInitTracker,
     drives::GuestDrives,
     error_context,
@@ -75,7 +75,7 @@ pub(super) struct QemuGuest {
     /// See [`GuestLaunchRequest::offloads`].
     offloads: bool,
     has_screen: bool,
-    factory: Arc<MachineFactory>,
+    factory: Arc<QemuMachineFactory>,
     machine: QemuMachine,
     memory: Arc<GuestMemory>,
     cgroup: Option<Arc<Cgroup>>,
@@ -84,7 +84,7 @@ pub(super) struct QemuGuest {
     boost: SyncMutex<Option<CpuBoost>>,
     pub(super) nics: GuestNics,
     drives: GuestDrives,
-    tracker: Arc<Mutex<DirtyTracking>>,
+    tracker: Arc<Mutex<SharedDirtyTracker>>,
     pub(super) run: GuestPauseControl,
     /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
     lockstep: SyncMutex<GuestLockstepState>,
@@ -127,7 +127,7 @@ fn fence_key(ticket: VmEffectTicket) -> u32 {
 
 impl QemuGuest {
     pub(super) fn new(
-        factory: Arc<MachineFactory>,
+        factory: Arc<QemuMachineFactory>,
         request: &GuestLaunchRequest,
         (mut machine, agent): (QemuMachine, Option<GuestAgent>),
         memory: Arc<GuestMemory>,
@@ -138,7 +138,7 @@ impl QemuGuest {
         let is_standby = request.from != GuestInitialState::Boot;
         let video = machine.video().filter(|_| !is_standby);
         let video = video.map(|video| VideoMemoryCopy::new(video.clone(), memory.clone()));
-        let tracked = DirtyTracking::new(machine.take_tracking(), video);
+        let tracked = SharedDirtyTracker::new(machine.take_tracking(), video);
         let boost = is_standby.then(|| CpuBoost::apply(cgroup.as_deref(), machine.child().pid()));
         if let Some(Err(error)) = &boost {
             tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority");

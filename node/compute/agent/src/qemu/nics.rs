@@ -23,7 +23,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{MachineFactory, error_context};
+use super::{QemuMachineFactory, error_context};
 
 /// A NIC's MAC address and port.
 pub(super) type NicPort = (MacAddr, NicPortHandle);
@@ -280,7 +280,7 @@ impl GuestNics {
     }
 }
 
-impl MachineFactory {
+impl QemuMachineFactory {
     /// Creates a NIC with a closed gate, for a machine that runs at `generation`.
     pub(super) async fn create_nic(
         &self,

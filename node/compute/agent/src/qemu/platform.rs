@@ -22,16 +22,16 @@ use pollux_state::{
 use pollux_wire::rpc_error_codes::error_chain;
 
 use super::{
-    QemuHost, blocking, firmware::FirmwareError, kept_across_restart::GuestsKeptAcrossRestart,
+    QemuGuestLauncher, blocking, firmware::FirmwareError, kept_across_restart::GuestsKeptAcrossRestart,
     retained_memory::RetainedMemoryStore,
 };
 use crate::{
     hypervisor_traits::VolumeProvider,
     ignore_not_found,
-    platform::{KeptGuestConfig, VmPlatform},
+    platform::{KeptGuestStoreConfig, VmPlatform},
 };
 
-impl QemuHost {
+impl QemuGuestLauncher {
     /// The path of the QEMU for guests.
     #[must_use]
     pub fn binary(&self) -> &Path {
@@ -82,7 +82,7 @@ impl QemuHost {
 }
 
 #[async_trait]
-impl VmPlatform for QemuHost {
+impl VmPlatform for QemuGuestLauncher {
     /// Values that cannot be determined stay empty, and are logged.
     async fn probe_host(&self, mut info: HostInfo) -> HostInfo {
         info.qemu = match qemu_version(self.binary()).await {
@@ -131,8 +131,8 @@ impl VmPlatform for QemuHost {
         let _ = self.factory.disks.set(disks);
     }
 
-    async fn enable_kept_guests(&self, config: KeptGuestConfig) -> io::Result<()> {
-        let KeptGuestConfig { dir, boot, wait, resume_generation, volume_generation } = config;
+    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> io::Result<()> {
+        let KeptGuestStoreConfig { dir, boot, wait, resume_generation, volume_generation } = config;
         let Ok(groups) = &self.factory.cgroups else {
             // This incarnation cannot continue with any of them, and must not leave them to a later one: the log might
             // still be at the same generation then.

@@ -34,9 +34,9 @@ const PREFIX: &str = "remnant-vm-";
 
 /// The retained memory of one node. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct RetainedMemoryStore(Arc<RetainedStoreInner>);
+pub(super) struct RetainedMemoryStore(Arc<RetainedMemoryStoreInner>);
 
-struct RetainedStoreInner {
+struct RetainedMemoryStoreInner {
     groups: NodeCgroups,
     tasks: TaskTracker,
     entries: SyncMutex<HashMap<VmId, RetainedMemoryEntry>>,
@@ -55,7 +55,7 @@ struct RetainedMemoryEntry {
 
 /// The stored form of [`RetainedMemoryInfo::trace`]. An empty or truncated file means unknown.
 #[derive(Serialize, Deserialize)]
-struct StoredTrace {
+struct StoredDirtyPageTrace {
     pair: OpId,
     written: Vec<Range<u64>>,
 }
@@ -64,12 +64,12 @@ impl RetainedMemoryEntry {
     fn read(&self) -> Option<(OpId, PageSet)> {
         let mut bytes = vec![0; usize::try_from(self.metadata.metadata().ok()?.len()).ok()?];
         self.metadata.read_exact_at(&mut bytes, 0).ok()?;
-        let StoredTrace { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
+        let StoredDirtyPageTrace { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
         let mut pages = PageSet::empty(self.memory.pages());
         pages.insert_runs(written).then_some((pair, pages))
     }
 
-    fn write(&self, metadata: Option<StoredTrace>) -> io::Result<()> {
+    fn write(&self, metadata: Option<StoredDirtyPageTrace>) -> io::Result<()> {
         self.metadata.set_len(0)?;
         let Some(metadata) = metadata else { return Ok(()) };
         let bytes = cbor_record::encode(&metadata, EncodedSizeLimit::State).map_err(io::Error::other)?;
@@ -85,7 +85,8 @@ impl RetainedMemoryEntry {
 impl RetainedMemoryStore {
     /// Takes over those of an earlier daemon. Blocks.
     pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
-        let inner = RetainedStoreInner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() };
+        let inner =
+            RetainedMemoryStoreInner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() };
         let store = Self(Arc::new(inner));
         let groups = &store.0.groups;
         for name in groups.held_names() {
@@ -104,8 +105,10 @@ impl RetainedMemoryStore {
 
     /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::trace`]; without pages, none were written.
     pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
-        let metadata =
-            of.map(|(pair, pages)| StoredTrace { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
+        let metadata = of.map(|(pair, pages)| StoredDirtyPageTrace {
+            pair,
+            written: pages.into_iter().flat_map(PageSet::runs).collect(),
+        });
         let mut entries = self.0.entries.lock();
         let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
         // A session may be so late that the machine has ended.

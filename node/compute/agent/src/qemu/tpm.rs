@@ -11,7 +11,7 @@ use pollux_wire::{id::VmId, rpc_error_codes::error_chain};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{GuestLaunchRequest, MachineFactory, QemuHost, error_context};
+use super::{GuestLaunchRequest, QemuGuestLauncher, QemuMachineFactory, error_context};
 
 /// A TPM's end of its volume.
 pub(super) struct TpmVolume {
@@ -36,7 +36,7 @@ pub(crate) fn swtpm_path() -> Result<PathBuf, NoSwtpm> {
     find_swtpm().ok_or(NoSwtpm)
 }
 
-impl QemuHost {
+impl QemuGuestLauncher {
     /// Starts a swtpm as for a VM, if one is installed, and ends it again.
     ///
     /// # Errors
@@ -49,7 +49,7 @@ impl QemuHost {
     }
 }
 
-impl MachineFactory {
+impl QemuMachineFactory {
     /// Starts the TPM of a machine, and returns QEMU's end of it.
     pub(super) async fn start_tpm(
         &self,

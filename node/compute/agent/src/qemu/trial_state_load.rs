@@ -14,20 +14,20 @@ use pollux_replication::{GuestOperationError, GuestResult};
 use tokio::sync::mpsc;
 
 use super::{
-    super::hypervisor_traits::GuestInitialState, GuestLaunchRequest, MachineFactory, destroy_cgroup,
+    super::hypervisor_traits::GuestInitialState, GuestLaunchRequest, QemuMachineFactory, destroy_cgroup,
     drives::GuestDrives, nics::create_nic, video_memory_copy,
 };
 
 /// Trial-loads the states of one VM.
 pub(super) struct DeviceStateTrialLoader {
-    factory: Arc<MachineFactory>,
+    factory: Arc<QemuMachineFactory>,
     request: GuestLaunchRequest,
     /// The layout of the last state that loaded.
     loaded: SyncMutex<Option<DeviceStateLayout>>,
 }
 
 impl DeviceStateTrialLoader {
-    pub(super) fn new(factory: Arc<MachineFactory>, request: &GuestLaunchRequest) -> Self {
+    pub(super) fn new(factory: Arc<QemuMachineFactory>, request: &GuestLaunchRequest) -> Self {
         // Nobody needs its events.
         let request =
             GuestLaunchRequest { from: GuestInitialState::Standby, events: mpsc::channel(1).0, ..request.clone() };
@@ -53,7 +53,7 @@ impl DeviceStateTrialLoader {
     }
 }
 
-impl MachineFactory {
+impl QemuMachineFactory {
     async fn trial_load(&self, request: &GuestLaunchRequest, memory: &GuestMemory, state: Bytes) -> GuestResult<()> {
         // Each trial has a group of its own: an abandoned one may still be running.
         let number = self.trials.fetch_add(1, Ordering::Relaxed);

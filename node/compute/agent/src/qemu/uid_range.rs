@@ -1,6 +1,6 @@
 //! The users that QEMUs run as.
 
-use pollux_qemu::ProcessUser;
+use pollux_qemu::QemuProcessUser;
 use pollux_state::id::VmId;
 
 /// A range of users for QEMUs: one for each VM, each in a group of the same number. They need no names.
@@ -22,10 +22,10 @@ impl Default for QemuUidRange {
 
 impl QemuUidRange {
     /// The user for the QEMU of `vm`. `None`: the daemon is not root and cannot change users.
-    pub(super) fn for_vm(self, vm: VmId) -> Option<ProcessUser> {
+    pub(super) fn for_vm(self, vm: VmId) -> Option<QemuProcessUser> {
         let offset = u32::try_from(vm.0 % u64::from(self.count)).unwrap_or_default();
         let number = self.first + offset;
-        rustix::process::geteuid().is_root().then_some(ProcessUser { uid: number, gid: number })
+        rustix::process::geteuid().is_root().then_some(QemuProcessUser { uid: number, gid: number })
     }
 
     /// The user for `qemu-img`: the last one, which VMs reach last.

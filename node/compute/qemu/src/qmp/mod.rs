@@ -5,7 +5,7 @@
 //! queue ([`event_queue`]). A late reply is no error of QEMU's: the command stays outstanding until its reply comes.
 //!
 //! QEMU reads commands byte by byte, and needs some microseconds for each. A command that must take effect at once is
-//! therefore sent ahead, all but its end ([`Qmp::send_ahead`]).
+//! therefore sent ahead, all but its end ([`QmpClient::send_ahead`]).
 
 mod event_queue;
 mod outbox;
@@ -95,7 +95,7 @@ struct QmpSendState {
 
 /// A connection to a QEMU whose capabilities are negotiated.
 #[derive(Debug)]
-pub struct Qmp {
+pub struct QmpClient {
     shared: Arc<QmpShared>,
     /// Lock order: this, `QmpShared::waiting`, `closed`.
     sending: Mutex<QmpSendState>,
@@ -132,7 +132,7 @@ fn closed(command: String, reason: &watch::Receiver<Option<String>>) -> QmpError
     QmpError::Closed { command, reason }
 }
 
-impl Qmp {
+impl QmpClient {
     /// Waits for QEMU's greeting and negotiates capabilities; then the machine is initialised and answers commands.
     ///
     /// # Errors

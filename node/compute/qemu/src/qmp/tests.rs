@@ -33,7 +33,7 @@ impl FakeQemu {
 }
 
 /// A negotiated client and its counterpart.
-async fn pair() -> (Qmp, FakeQemu, TaskTracker) {
+async fn pair() -> (QmpClient, FakeQemu, TaskTracker) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let mut fake = FakeQemu { lines: BufReader::new(fd_passing::into_async(theirs).unwrap()) };
     let tasks = TaskTracker::new();
@@ -43,7 +43,7 @@ async fn pair() -> (Qmp, FakeQemu, TaskTracker) {
         assert_eq!(name, "qmp_capabilities");
         fake.reply(id).await;
     };
-    let (qmp, ()) = tokio::join!(Qmp::connect(ours, &tasks), greet);
+    let (qmp, ()) = tokio::join!(QmpClient::connect(ours, &tasks), greet);
     (qmp.unwrap(), fake, tasks)
 }
 

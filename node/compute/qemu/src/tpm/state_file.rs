@@ -22,7 +22,7 @@ use rustix::{
     mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen},
 };
 
-use crate::ProcessUser;
+use crate::QemuProcessUser;
 
 /// The file's name in its tmpfs.
 pub(super) const NAME: &str = "tpm-state";
@@ -42,7 +42,7 @@ pub(super) struct SwtpmStateFile {
 
 impl SwtpmStateFile {
     /// Creates the file with this permanent state, which may be empty. Returns its tmpfs too, which is mounted nowhere yet.
-    pub(super) fn create(state: Bytes, owner: Option<ProcessUser>) -> io::Result<(Self, OwnedFd)> {
+    pub(super) fn create(state: Bytes, owner: Option<QemuProcessUser>) -> io::Result<(Self, OwnedFd)> {
         let tmpfs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&tmpfs, "size", "16m")?;
         fsconfig_set_string(&tmpfs, "mode", "0755")?;

@@ -10,8 +10,8 @@ use std::{
 use pollux_memory::{DirtyTracker, GuestMemory};
 use pollux_net::{OFFLOAD_BYTES, QemuTapWire};
 use pollux_qemu::{
-    Accelerator, BootSource, DirtyTrackingHandles, DirtyTrackingMode, MachineConfig, NicTapFd, ProcessUser,
-    QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuSpawner, VirtioOptions,
+    Accelerator, BootSource, DirtyTrackingHandles, DirtyTrackingMode, MachineConfig, NicTapFd, QemuLaunchPurpose,
+    QemuMachine, QemuMachineEvent, QemuProcessUser, QemuSpawner, VirtioOptions,
 };
 
 pub use BootFormat::{Kernel, Sector};
@@ -20,7 +20,7 @@ pub use QemuLaunchPurpose::{Fresh, Incoming, Trial};
 pub const MIB: u64 = 1 << 20;
 pub const MEMORY_BYTES: u64 = 32 * MIB;
 /// Nobody and nogroup.
-pub const NOBODY: ProcessUser = ProcessUser { uid: 65534, gid: 65534 };
+pub const NOBODY: QemuProcessUser = QemuProcessUser { uid: 65534, gid: 65534 };
 /// Longest wait for anything, in any test.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 

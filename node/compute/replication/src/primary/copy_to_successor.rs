@@ -14,7 +14,7 @@ use pollux_wire::limits::PAGE_BYTES;
 use tokio::time::sleep;
 
 use super::{InitialCopyPageCounts, PrimarySession, initial_copy::LockstepInitialCopy};
-use crate::{ReplicationError, Result, SourceParams, page_stream::PrecopyRoundCounters};
+use crate::{ReplicationError, ReplicationSourceParams, Result, page_stream::PrecopyRoundCounters};
 
 /// Interval at which the progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,7 +29,7 @@ pub struct PairSuccessorSession {
 impl PairSuccessorSession {
     /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `Prepared` or `SuccessorLost`.
     #[must_use]
-    pub fn start(params: SourceParams, limits: LockstepPolicy, bandwidth: Option<u64>) -> Self {
+    pub fn start(params: ReplicationSourceParams, limits: LockstepPolicy, bandwidth: Option<u64>) -> Self {
         let mut session = PrimarySession::new(params, bandwidth);
         session.pair_change.to_successor = true;
         session.limits.send_replace(limits);

@@ -68,7 +68,7 @@ pub(super) struct EpochOutcome {
 }
 
 /// The secondary's lag: the pages that it lacks, and the state that it has, kept to send only differences.
-pub(super) struct EpochDelta {
+pub(super) struct SecondaryBacklog {
     pub(super) reader: DirtyPageReader,
     /// Pages that were found dirty and have not been sent.
     pub(super) dirty: PageSet,
@@ -79,7 +79,7 @@ pub(super) struct EpochDelta {
     late_acks: u32,
 }
 
-impl EpochDelta {
+impl SecondaryBacklog {
     pub(super) fn new(reader: DirtyPageReader, dirty: PageSet) -> Self {
         Self { reader, dirty, state: Bytes::new(), cache: PageDeltaCache::default(), late_acks: 0 }
     }
@@ -140,7 +140,7 @@ impl PrimarySession {
         epoch: u64,
         ran: Duration,
         link: &LinkSpeedEstimate,
-        delta: &mut EpochDelta,
+        delta: &mut SecondaryBacklog,
     ) -> Result<EpochOutcome> {
         let began = Instant::now();
         self.guest.pause_to_save().await?;
@@ -184,7 +184,7 @@ impl PrimarySession {
     pub(super) async fn epoch_while_paused(
         self: &Arc<Self>,
         epoch: u64,
-        delta: &mut EpochDelta,
+        delta: &mut SecondaryBacklog,
     ) -> Result<Option<Bytes>> {
         let snapshot = self.snapshot(epoch, delta).await?;
         let sent = self.unless_lost(self.send_epoch(epoch, snapshot, delta)).await?;
@@ -194,7 +194,12 @@ impl PrimarySession {
 
     /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
     /// of bytes sent; `None`: it was merged into the next one, to which its pages now belong.
-    async fn send_epoch(&self, epoch: u64, snapshot: EpochSnapshot, delta: &mut EpochDelta) -> Result<Option<u64>> {
+    async fn send_epoch(
+        &self,
+        epoch: u64,
+        snapshot: EpochSnapshot,
+        delta: &mut SecondaryBacklog,
+    ) -> Result<Option<u64>> {
         let EpochSnapshot { pages: EpochPages { mut set, transfer, slice, .. }, console, state } = snapshot;
         let resumable = self.guest.can_resume_from(&state);
         let packed = CompressedDeviceState::new(&state, &delta.state);
@@ -254,7 +259,7 @@ impl PrimarySession {
     }
 
     /// The changes of a paused guest.
-    async fn snapshot(self: &Arc<Self>, epoch: u64, delta: &mut EpochDelta) -> Result<EpochSnapshot> {
+    async fn snapshot(self: &Arc<Self>, epoch: u64, delta: &mut SecondaryBacklog) -> Result<EpochSnapshot> {
         let state = async {
             let state = self.guest.checkpoint(epoch).await;
             tracing::trace!(epoch, "devices saved");
@@ -270,8 +275,8 @@ impl PrimarySession {
     }
 
     /// Finds the pages that a paused guest has written. When this returns, the guest may write them again.
-    async fn collect_pages(self: &Arc<Self>, epoch: u64, delta: &mut EpochDelta) -> Result<EpochPages> {
-        let EpochDelta { reader, dirty, cache, .. } = delta;
+    async fn collect_pages(self: &Arc<Self>, epoch: u64, delta: &mut SecondaryBacklog) -> Result<EpochPages> {
+        let SecondaryBacklog { reader, dirty, cache, .. } = delta;
         self.guest.scan(reader, dirty).await?;
         tracing::trace!(epoch, "memory scanned");
         let mismatched = std::mem::take(&mut *self.mismatched.lock());

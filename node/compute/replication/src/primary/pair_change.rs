@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use super::{
-    LockstepPrimary, PairSuccessorSession, PrimarySession, epoch::EpochDelta, initial_copy::LockstepInitialCopy,
+    LockstepPrimary, PairSuccessorSession, PrimarySession, epoch::SecondaryBacklog, initial_copy::LockstepInitialCopy,
 };
 use crate::{
     NextPairRole, ReplicationError, Result,
@@ -161,7 +161,7 @@ impl PrimarySession {
         self: &Arc<Self>,
         request: PairChangeRequest,
         epoch: u64,
-        delta: &mut EpochDelta,
+        delta: &mut SecondaryBacklog,
     ) -> Result<()> {
         let paused_at = Instant::now();
         self.guest.pause_to_save().await?;
@@ -214,7 +214,7 @@ impl PrimarySession {
         epoch: u64,
         state: &Bytes,
         paused_at: Instant,
-        EpochDelta { reader, dirty, .. }: &mut EpochDelta,
+        SecondaryBacklog { reader, dirty, .. }: &mut SecondaryBacklog,
     ) -> Result<PausedGuest> {
         let me = self.header.from.node;
         let state_for = async |role| self.guest.state_for(role, *secondary, state.clone()).await;

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The copy of a pair that has ended, with which the next one begins.
-pub struct ReusedSecondaryCopy {
+pub struct PreviousPairGuestCopy {
     /// The guest's memory.
     pub memory: Arc<dyn PagedMemory>,
     /// Its device state, as that of an epoch.

@@ -6,15 +6,15 @@ use core::mem;
 use pollux_state::{
     Command, VmCommand,
     id::{Incarnation, OpId, Owner},
-    vm::{DesiredState, LockstepPair, PairReplacementNode, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, LockstepPair, PairReplacementNode, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
     Effects, Millis, VmCore, VmEffect,
     replicated_state_view::VmRecord,
     role::{
-        MigrationTargetRole, RoleTransition, SecondaryRole, StartingRole, VmRole, migration_target::TARGET_EXITING,
-        pairing,
+        MigrationTargetRole, RoleTransition, SecondaryRole, StartingRole, VmRole, lockstep_primary,
+        migration_target::TARGET_EXITING,
     },
 };
 
@@ -66,7 +66,7 @@ impl IdleRole {
             }
             if record.protecting_pair().is_none() || core.now >= self.takeover_deadline(core) {
                 let why = core.failure_reason(op).unwrap_or_else(|| "its copy was lost during the migration".into());
-                release(core, fx, &record, StopCause::QemuEnded(why));
+                release(core, fx, &record, VmStopCause::QemuEnded(why));
             }
             return None;
         }
@@ -75,7 +75,7 @@ impl IdleRole {
         }
         match record.phase {
             VmOwnershipPhase::Stopped { .. } => {
-                let wanted = record.desired == DesiredState::Running && record.home == me.node;
+                let wanted = record.desired == DesiredVmState::Running && record.home == me.node;
                 let due = core.now >= self.not_before(core, &record);
                 let may_start = record.ready && !core.powering_off && !core.keeping;
                 if wanted && may_start && due && !self.should_yield(core, &record) {
@@ -115,7 +115,7 @@ impl IdleRole {
                     hand_back(core, fx, &record, op, RESTARTED.into());
                 } else {
                     // The earlier incarnation may have let the guest act: an older copy of it must not act again.
-                    release(core, fx, &record, StopCause::DaemonEnded);
+                    release(core, fx, &record, VmStopCause::DaemonEnded);
                 }
             }
             VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {}
@@ -149,9 +149,9 @@ impl IdleRole {
             return;
         }
         // The guest died with the earlier incarnation.
-        let restarts = record.autostart && record.desired == DesiredState::Running && record.home == core.me.node;
+        let restarts = record.autostart && record.desired == DesiredVmState::Running && record.home == core.me.node;
         if !restarts || core.powering_off {
-            release(core, fx, record, StopCause::DaemonEnded);
+            release(core, fx, record, VmStopCause::DaemonEnded);
         } else if !self.should_yield(core, record) {
             claim(core, fx, record);
         }
@@ -236,12 +236,12 @@ impl IdleRole {
         }
         // The former primary resumes its copy, if it still has one.
         let since = *self.takeover_failed_at.get_or_insert(core.now);
-        if core.now < pairing::takeover_deadline(core, since) {
+        if core.now < lockstep_primary::takeover_deadline(core, since) {
             return true;
         }
         if record.owned_by(me) {
             // This entry excludes the former primary. The guest then reboots.
-            release(core, fx, record, StopCause::StartFailed(reason));
+            release(core, fx, record, VmStopCause::StartFailed(reason));
             return true;
         }
         false
@@ -259,7 +259,7 @@ impl IdleRole {
     }
 
     fn takeover_deadline(&self, core: &VmCore) -> Millis {
-        pairing::takeover_deadline(core, self.waiting_since.unwrap_or(core.now))
+        lockstep_primary::takeover_deadline(core, self.waiting_since.unwrap_or(core.now))
     }
 
     /// The deadline for the owner to react after the copy here was lost. Its daemon may be restarting too, and keep the
@@ -286,7 +286,8 @@ impl IdleRole {
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         let record = core.view.vm.as_ref()?;
         let failed_at = self.takeover_failed_at.filter(|_| record.takeover.is_some());
-        let returned = failed_at.map(|since| pairing::takeover_deadline(core, since)).filter(|at| core.now < *at);
+        let returned =
+            failed_at.map(|since| lockstep_primary::takeover_deadline(core, since)).filter(|at| core.now < *at);
         if returned.is_some() {
             return returned;
         }
@@ -331,7 +332,7 @@ fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
     core.propose(fx, VmCommand::Continue { vm, expect, incarnation });
 }
 
-fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, cause: StopCause) {
+fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, cause: VmStopCause) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
     core.propose(fx, VmCommand::Release { vm, expect, incarnation, cause });
 }

@@ -12,7 +12,7 @@
 
 use alloc::string::String;
 
-use pollux_state::{id::Generation, vm::StopCause};
+use pollux_state::{id::Generation, vm::VmStopCause};
 
 use crate::{
     Effects, Millis, VmCore, VmEffect, VmEvent,
@@ -92,7 +92,7 @@ impl GuestPreservationRole {
             self.exit_reason.get_or_insert_with(|| "its guest hangs".into());
         }
         if let Some(reason) = self.exit_reason {
-            return ReleasingRole::enter(self.generation, StopCause::QemuEnded(reason));
+            return ReleasingRole::enter(self.generation, VmStopCause::QemuEnded(reason));
         }
         if self.powered_off {
             return ReleasingRole::enter_powered_off(self.generation, core.power_off_cause(&record));

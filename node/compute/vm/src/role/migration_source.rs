@@ -17,7 +17,7 @@ use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner},
     operation::MigrationReport,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase, VmStopCause},
 };
 use pollux_wire::limits::PAGE_BYTES;
 
@@ -47,7 +47,7 @@ pub(crate) struct MigrationSourceRole {
     may_throttle: bool,
     throttle: u8,
     throttle_refused: Option<String>,
-    stage: SourceStage,
+    stage: MigrationSourceStage,
     convergence: ConvergenceTracker,
     progress: MigrationProgress,
     report: MigrationReport,
@@ -70,7 +70,7 @@ pub(crate) struct MigrationSourceRole {
 /// The stages of the module's diagram. `Probing` measures the current duration of a commit; in `Deciding` the target
 /// has, or will have, every byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SourceStage {
+enum MigrationSourceStage {
     Connecting { connected: bool },
     Sending { round: u32, delivered: Option<PrecopyRoundReport> },
     Scanning { round: u32, sent: PrecopyRoundReport, pending: Option<u64> },
@@ -92,7 +92,7 @@ impl MigrationSourceRole {
             may_throttle: record.migration_options.is_some_and(|options| options.throttle),
             throttle: 0,
             throttle_refused: None,
-            stage: SourceStage::Connecting { connected: false },
+            stage: MigrationSourceStage::Connecting { connected: false },
             convergence: ConvergenceTracker::default(),
             progress: MigrationProgress::default(),
             report: MigrationReport::default(),
@@ -110,30 +110,34 @@ impl MigrationSourceRole {
 
     pub(crate) fn activity(&self) -> VmActivity {
         match self.stage {
-            SourceStage::Sending { .. } | SourceStage::Scanning { .. } if self.warm => VmActivity::Suspended,
-            SourceStage::Connecting { .. }
-            | SourceStage::Sending { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Probing { .. } => VmActivity::Running,
-            SourceStage::Pausing | SourceStage::HandingOver { .. } => VmActivity::HandingOver,
-            SourceStage::Deciding { .. } => VmActivity::HandedOver,
+            MigrationSourceStage::Sending { .. } | MigrationSourceStage::Scanning { .. } if self.warm => {
+                VmActivity::Suspended
+            }
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Sending { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Probing { .. } => VmActivity::Running,
+            MigrationSourceStage::Pausing | MigrationSourceStage::HandingOver { .. } => VmActivity::HandingOver,
+            MigrationSourceStage::Deciding { .. } => VmActivity::HandedOver,
         }
     }
 
     pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match (event, &mut self.stage) {
-            (VmEvent::PeerReady, SourceStage::Connecting { connected }) => *connected = true,
-            (VmEvent::RoundDelivered(report), SourceStage::Sending { delivered, .. }) => *delivered = Some(report),
-            (VmEvent::RoundProgress { sent, left_pages }, SourceStage::Sending { delivered: None, .. }) => {
+            (VmEvent::PeerReady, MigrationSourceStage::Connecting { connected }) => *connected = true,
+            (VmEvent::RoundDelivered(report), MigrationSourceStage::Sending { delivered, .. }) => {
+                *delivered = Some(report)
+            }
+            (VmEvent::RoundProgress { sent, left_pages }, MigrationSourceStage::Sending { delivered: None, .. }) => {
                 self.round_progress = Some((sent, left_pages));
             }
-            (VmEvent::Scanned { pending_pages }, SourceStage::Scanning { pending, .. }) => {
+            (VmEvent::Scanned { pending_pages }, MigrationSourceStage::Scanning { pending, .. }) => {
                 *pending = Some(pending_pages)
             }
             (VmEvent::Paused, _) => self.paused = true,
             (VmEvent::HandedOver, stage) => {
                 self.handing_over = false;
-                *stage = SourceStage::Deciding { since: now };
+                *stage = MigrationSourceStage::Deciding { since: now };
             }
             (VmEvent::HandOverFailed(why), _) => {
                 self.handing_over = false;
@@ -152,7 +156,7 @@ impl MigrationSourceRole {
     }
 
     pub(crate) fn on_confirmed(&mut self, now_took_ms: u32) {
-        if let SourceStage::Probing { took_ms, .. } = &mut self.stage {
+        if let MigrationSourceStage::Probing { took_ms, .. } = &mut self.stage {
             *took_ms = Some(now_took_ms);
         }
     }
@@ -215,19 +219,19 @@ impl MigrationSourceRole {
 
     fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<RoleTransition> {
         if let Some(why) = self.exit_reason.take() {
-            return Some(ReleasingRole::enter(generation, StopCause::QemuEnded(why)));
+            return Some(ReleasingRole::enter(generation, VmStopCause::QemuEnded(why)));
         }
-        let cause = core.view.vm.as_ref().map_or(StopCause::GuestPowerOff, |record| core.power_off_cause(record));
+        let cause = core.view.vm.as_ref().map_or(VmStopCause::GuestPowerOff, |record| core.power_off_cause(record));
         self.powered_off.then(|| ReleasingRole::enter_powered_off(generation, cause))
     }
 
     /// Drives a migration in progress.
     fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
-        let handed_over = matches!(self.stage, SourceStage::Deciding { .. });
+        let handed_over = matches!(self.stage, MigrationSourceStage::Deciding { .. });
         // Once the target has everything, the guest is alive there whatever happens to this machine. If the machine
         // ends at that moment, the result of handing over is still to come.
         let result_pending =
-            self.handing_over && matches!(self.stage, SourceStage::HandingOver { .. }) && !self.powered_off;
+            self.handing_over && matches!(self.stage, MigrationSourceStage::HandingOver { .. }) && !self.powered_off;
         if !handed_over
             && !result_pending
             && let Some(transition) = self.release_if_stopped(core, self.generation)
@@ -239,7 +243,7 @@ impl MigrationSourceRole {
         core.commit_to_lease(fx, record, self.generation);
         if record.cancel {
             self.fail("cancelled".into());
-        } else if matches!(record.desired, DesiredState::Stopped { .. }) {
+        } else if matches!(record.desired, DesiredVmState::Stopped { .. }) {
             self.fail("the VM is to be stopped".into());
         } else if core.hung {
             // Its watchdog would not expire again at the target.
@@ -272,44 +276,46 @@ impl MigrationSourceRole {
     /// Continues with the next stage, if this one has ended.
     fn advance(&mut self, core: &mut VmCore, fx: &mut Effects) {
         match self.stage {
-            SourceStage::Connecting { connected: true } if self.warm => {
+            MigrationSourceStage::Connecting { connected: true } if self.warm => {
                 // Do not pause the guest without a quorum.
-                self.stage = SourceStage::Probing { round: 0, took_ms: None };
+                self.stage = MigrationSourceStage::Probing { round: 0, took_ms: None };
                 core.start_read(fx);
             }
-            SourceStage::Connecting { connected: true } => {
+            MigrationSourceStage::Connecting { connected: true } => {
                 core.start_read(fx);
                 self.send(fx, 1);
             }
-            SourceStage::Sending { round, delivered: Some(report) } => {
+            MigrationSourceStage::Sending { round, delivered: Some(report) } => {
                 self.account(report);
                 fx.push(VmEffect::Scan);
-                self.stage = SourceStage::Scanning { round, sent: report, pending: None };
+                self.stage = MigrationSourceStage::Scanning { round, sent: report, pending: None };
             }
             // Nothing was written by the guest: the few pages that its devices may have written go with the rest.
-            SourceStage::Scanning { pending: Some(_), .. } if self.warm => {
+            MigrationSourceStage::Scanning { pending: Some(_), .. } if self.warm => {
                 self.report_progress(fx, MigrationStage::SwitchingOver);
                 self.hand_over(core, fx);
             }
-            SourceStage::Scanning { round, sent, pending: Some(pending) } => {
+            MigrationSourceStage::Scanning { round, sent, pending: Some(pending) } => {
                 self.evaluate_round(core, fx, round, sent, pending)
             }
-            SourceStage::Probing { round, took_ms: Some(took_ms) } => self.on_quorum_probed(core, fx, round, took_ms),
-            SourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
-            SourceStage::Pausing if self.paused => self.hand_over(core, fx),
-            SourceStage::Sending { delivered: None, .. } => self.report_round(fx),
-            SourceStage::Connecting { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Pausing
-            | SourceStage::HandingOver { .. } => {}
+            MigrationSourceStage::Probing { round, took_ms: Some(took_ms) } => {
+                self.on_quorum_probed(core, fx, round, took_ms)
+            }
+            MigrationSourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
+            MigrationSourceStage::Pausing if self.paused => self.hand_over(core, fx),
+            MigrationSourceStage::Sending { delivered: None, .. } => self.report_round(fx),
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Pausing
+            | MigrationSourceStage::HandingOver { .. } => {}
             // Nothing to do, unless the read was abandoned when the leader was lost.
-            SourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
-            SourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
+            MigrationSourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
+            MigrationSourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
         }
     }
 
     fn pause(&mut self, core: &mut VmCore, fx: &mut Effects, phase: MigrationStage) {
-        self.stage = SourceStage::Pausing;
+        self.stage = MigrationSourceStage::Pausing;
         self.pausing = true;
         self.report_progress(fx, phase);
         // A slow guest would take longer to stop; and if it comes back, it needs its full speed.
@@ -319,12 +325,12 @@ impl MigrationSourceRole {
 
     fn hand_over(&mut self, core: &VmCore, fx: &mut Effects) {
         self.handing_over = true;
-        self.stage = SourceStage::HandingOver { since: core.now };
+        self.stage = MigrationSourceStage::HandingOver { since: core.now };
         fx.push(VmEffect::HandOver { report: self.report.clone() });
     }
 
     fn send(&mut self, fx: &mut Effects, round: u32) {
-        self.stage = SourceStage::Sending { round, delivered: None };
+        self.stage = MigrationSourceStage::Sending { round, delivered: None };
         self.round_progress = None;
         self.report.rounds = round;
         self.progress.round = round;
@@ -368,7 +374,7 @@ impl MigrationSourceRole {
         self.progress.predicted_blackout_ms = self.convergence.blackout_ms(pending, commit_ms);
         match verdict {
             PrecopyRoundVerdict::SwitchOver => {
-                self.stage = SourceStage::Probing { round, took_ms: None };
+                self.stage = MigrationSourceStage::Probing { round, took_ms: None };
                 self.report_progress(fx, MigrationStage::Copying);
                 core.start_read(fx);
             }
@@ -443,20 +449,20 @@ impl MigrationSourceRole {
     fn stage_deadline(&self, core: &VmCore) -> Option<(Millis, &'static str)> {
         let VmTimeouts { connect_ms, switchover_ms, .. } = core.limits;
         match self.stage {
-            SourceStage::Connecting { connected: false } => Some((self.began + connect_ms, "get ready")),
+            MigrationSourceStage::Connecting { connected: false } => Some((self.began + connect_ms, "get ready")),
             // Here nothing is urgent, and a target without a leader cannot report anything.
-            SourceStage::Deciding { since } if self.exit_reason.is_some() => {
+            MigrationSourceStage::Deciding { since } if self.exit_reason.is_some() => {
                 Some((since.max(core.leader_changed_at) + switchover_ms, "take over"))
             }
-            SourceStage::Deciding { since } => Some((since + switchover_ms, "take over")),
-            SourceStage::HandingOver { since } => {
+            MigrationSourceStage::Deciding { since } => Some((since + switchover_ms, "take over")),
+            MigrationSourceStage::HandingOver { since } => {
                 Some((since + switchover_ms + self.budget_ms, "receive the last pages"))
             }
-            SourceStage::Connecting { .. }
-            | SourceStage::Sending { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Probing { .. }
-            | SourceStage::Pausing => None,
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Sending { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Probing { .. }
+            | MigrationSourceStage::Pausing => None,
         }
     }
 

@@ -4,7 +4,7 @@
 use pollux_state::{
     VmCommand,
     id::Generation,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ReleasingRole {
     generation: Generation,
-    cause: StopCause,
+    cause: VmStopCause,
     disks: DiskFlushState,
 }
 
@@ -30,12 +30,12 @@ enum DiskFlushState {
 
 impl ReleasingRole {
     /// For a guest in any state.
-    pub(crate) fn enter(generation: Generation, cause: StopCause) -> RoleTransition {
+    pub(crate) fn enter(generation: Generation, cause: VmStopCause) -> RoleTransition {
         RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Flushed }))
     }
 
     /// For a guest that has powered itself off.
-    pub(crate) fn enter_powered_off(generation: Generation, cause: StopCause) -> RoleTransition {
+    pub(crate) fn enter_powered_off(generation: Generation, cause: VmStopCause) -> RoleTransition {
         RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Dirty }))
     }
 
@@ -70,7 +70,7 @@ impl ReleasingRole {
             return core.discard(fx);
         }
         // A forced stop does not wait for a disk.
-        if record.desired == (DesiredState::Stopped { force: true }) {
+        if record.desired == (DesiredVmState::Stopped { force: true }) {
             self.disks = DiskFlushState::Flushed;
         }
         match self.disks {

@@ -6,7 +6,7 @@ use pollux_state::{
     VmCommand,
     id::{Generation, OpId},
     operation::MigrationReport,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     replicated_state_view::VmRecord,
     role::{
         GuestPreservationRole, MigrationSourceRole, ReleasingRole, RoleTransition, SecondaryRole, VmRole,
-        pairing::{self, PrimaryPairing},
+        lockstep_primary::{self, PrimaryPairing},
     },
 };
 
@@ -155,7 +155,7 @@ impl RunningRole {
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         let press = self.retry.or_else(|| self.button_pressed_at.map(|at| at + POWER_BUTTON_RETRY_MS));
-        press.or_else(|| self.handed_off.map(|at| pairing::takeover_deadline(core, at)))
+        press.or_else(|| self.handed_off.map(|at| lockstep_primary::takeover_deadline(core, at)))
     }
 
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
@@ -186,13 +186,13 @@ impl RunningRole {
             // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
             return core.discard(fx);
         }
-        if self.exit_reason.is_some() && !protects && core.has_pending(pairing::is_paired_command) {
+        if self.exit_reason.is_some() && !protects && core.has_pending(lockstep_primary::is_paired_command) {
             // The log is deciding whether a secondary may continue with it.
             core.close_gate(fx);
             return RoleTransition::Stay(VmRole::Running(self));
         }
         if let Some(reason) = self.exit_reason.take_if(|_| !awaited) {
-            return ReleasingRole::enter(self.generation, StopCause::QemuEnded(reason));
+            return ReleasingRole::enter(self.generation, VmStopCause::QemuEnded(reason));
         }
         let at_rest = matches!(record.phase, VmOwnershipPhase::Running { .. }) && record.pair.is_none();
         let can_keep = self.has_run || !self.as_of_epoch;
@@ -220,9 +220,11 @@ impl RunningRole {
         }
         match record.desired {
             // If a secondary takes over when this daemon exits, the guest need not stop.
-            DesiredState::Running if !core.powering_off || protects => self.button_pressed_at = None,
-            DesiredState::Stopped { force: true } => return ReleasingRole::enter(self.generation, StopCause::Operator),
-            DesiredState::Running | DesiredState::Stopped { force: false } => {
+            DesiredVmState::Running if !core.powering_off || protects => self.button_pressed_at = None,
+            DesiredVmState::Stopped { force: true } => {
+                return ReleasingRole::enter(self.generation, VmStopCause::Operator);
+            }
+            DesiredVmState::Running | DesiredVmState::Stopped { force: false } => {
                 if self.resumed && self.button_pressed_at.is_none_or(|at| core.now >= at + POWER_BUTTON_RETRY_MS) {
                     self.button_pressed_at = Some(core.now);
                     fx.push(VmEffect::PowerButton);
@@ -271,7 +273,7 @@ impl RunningRole {
             fx.push(VmEffect::HandOff { reason });
             core.now
         });
-        core.now < pairing::takeover_deadline(core, since)
+        core.now < lockstep_primary::takeover_deadline(core, since)
     }
 
     /// Adopts a higher generation that still belongs to this guest.
@@ -364,7 +366,7 @@ impl RunningRole {
             Some(ExpiredLeasePause::Pausing) => true,
             Some(ExpiredLeasePause::Paused) => {
                 core.mark_gate_closed();
-                if core.has_pending(pairing::is_paired_command) {
+                if core.has_pending(lockstep_primary::is_paired_command) {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.
                     return true;
                 }

@@ -11,7 +11,7 @@
 //! failed takeover.
 //!
 //! A successor receives its copy like a secondary that does not protect yet. When a new pair is committed, the role
-//! keeps the copy and joins that pair or [becomes its primary](super::successor_promotion).
+//! keeps the copy and joins that pair or [becomes its primary](super::promotion_to_primary).
 
 use alloc::{format, string::String};
 

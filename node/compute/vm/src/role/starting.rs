@@ -4,7 +4,7 @@ use alloc::string::String;
 
 use pollux_state::{
     id::Generation,
-    vm::{DesiredState, StopCause},
+    vm::{DesiredVmState, VmStopCause},
 };
 
 use crate::{
@@ -49,13 +49,13 @@ impl StartingRole {
             return core.discard(fx);
         }
         if let Some(reason) = self.failed {
-            return ReleasingRole::enter(self.generation, StopCause::StartFailed(reason));
+            return ReleasingRole::enter(self.generation, VmStopCause::StartFailed(reason));
         }
         // A live guest gets its power button pressed.
-        if record.desired == (DesiredState::Stopped { force: true })
-            || record.desired == (DesiredState::Stopped { force: false }) && !self.restoring
+        if record.desired == (DesiredVmState::Stopped { force: true })
+            || record.desired == (DesiredVmState::Stopped { force: false }) && !self.restoring
         {
-            return ReleasingRole::enter(self.generation, StopCause::Operator);
+            return ReleasingRole::enter(self.generation, VmStopCause::Operator);
         }
         if self.ready && core.confirmed(fx) {
             core.resume(fx, self.generation);

@@ -7,11 +7,11 @@ pub use pollux_state::{
     Command, Outcome, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, MigrationReport},
-    vm::{DesiredState, LockstepPair, PendingTakeover, Protection, StopCause, VmOwnershipPhase},
+    vm::{DesiredVmState, LockstepPair, PendingTakeover, Protection, VmOwnershipPhase, VmStopCause},
 };
 pub use pollux_vm::{
     Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
-    VmReplicatedStateView, VmTimeouts, events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
+    VmReplicatedState, VmTimeouts, events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
 };
 
 /// The daemon whose core is tested.
@@ -23,7 +23,7 @@ pub const OTHER: Owner = Owner { node: NodeId(2), incarnation: Incarnation(5) };
 pub const VM: VmId = VmId(7);
 pub const OP: OpId = OpId([9; 16]);
 pub const NEXT_OP: OpId = OpId([10; 16]);
-pub const STOPPED: VmOwnershipPhase = VmOwnershipPhase::Stopped { cause: StopCause::Operator };
+pub const STOPPED: VmOwnershipPhase = VmOwnershipPhase::Stopped { cause: VmStopCause::Operator };
 pub const LIMITS: VmTimeouts = VmTimeouts { confirmation_ttl_ms: 2_000, ..VmTimeouts::DEFAULT };
 pub const OPTIONS: MigrationOptions =
     MigrationOptions { blackout_ms_max: 300, bandwidth: None, throttle: false, warm: false };
@@ -68,7 +68,7 @@ impl VmCoreTestRig {
         let record = VmRecord {
             generation: Generation(4),
             phase: STOPPED,
-            desired: DesiredState::Running,
+            desired: DesiredVmState::Running,
             home: ME.node,
             autostart: true,
             failed_starts: 0,
@@ -125,7 +125,7 @@ impl VmCoreTestRig {
     /// Delivers `record` at the next log index.
     pub fn publish(&mut self) -> Effects {
         self.index += 1;
-        let view = VmReplicatedStateView { index: self.index, vm: Some(self.record.clone()) };
+        let view = VmReplicatedState { index: self.index, vm: Some(self.record.clone()) };
         self.send(VmEvent::ViewUpdated(view))
     }
 
@@ -173,7 +173,7 @@ pub fn resumes(fx: &Effects) -> bool {
     fx.iter().any(|effect| matches!(effect, VmEffect::Resume { .. }))
 }
 
-pub fn releases_because(fx: &Effects, expected: &StopCause) -> bool {
+pub fn releases_because(fx: &Effects, expected: &VmStopCause) -> bool {
     matches!(proposed(fx), Some(VmCommand::Release { cause, .. }) if cause == expected)
 }
 
@@ -187,7 +187,7 @@ pub fn assert_aborts(fx: &Effects, text: &str) {
 }
 
 #[track_caller]
-pub fn assert_releases(fx: &Effects, cause: &StopCause) {
+pub fn assert_releases(fx: &Effects, cause: &VmStopCause) {
     assert!(releases_because(fx, cause), "no release with {cause:?}: {fx:?}");
 }
 

@@ -1,12 +1,12 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::viewer_messages::{Key, Pointer};
+use crate::viewer_messages::{KeyboardKey, MouseState};
 
 const SHIFT: u32 = 0xffe1;
 
 fn key(symbol: impl Into<u32>, down: bool) -> ViewerMessage {
-    ViewerMessage::Key { key: Key { symbol: symbol.into(), scancode: None }, down }
+    ViewerMessage::Key { key: KeyboardKey { symbol: symbol.into(), scancode: None }, down }
 }
 
 fn stroke(symbol: char) -> Vec<u8> {
@@ -124,7 +124,7 @@ fn no_key_stays_down_after_a_long_outage_or_after_its_viewer() {
 
 #[test]
 fn movements_coalesce_but_clicks_keep_position() {
-    let at = |buttons, x| ViewerMessage::Pointer(Pointer { buttons, position: (x, 0) });
+    let at = |buttons, x| ViewerMessage::Pointer(MouseState { buttons, position: (x, 0) });
     let mut relay = VncRelay::watching();
     relay.on_viewer_data(&encode(&[at(0, 1), at(0, 2), at(0, 3), at(1, 4), at(1, 5), at(1, 6), at(0, 7)])).unwrap();
     assert_eq!(relay.delivered().concat(), encode(&[at(0, 1), at(0, 3), at(1, 4), at(1, 6), at(0, 7)]));

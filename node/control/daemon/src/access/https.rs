@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     access::https_ca::{self, NAMES_MAX},
-    api_helpers::Api,
-    daemon::Daemon,
+    api_helpers::DaemonApiService,
+    daemon::DaemonContext,
 };
 
 /// Delay before another attempt to open the listener.
@@ -61,7 +61,7 @@ pub struct HttpsSettings {
 }
 
 /// Records the listen address, or why the listener is closed.
-fn set_status(daemon: &Daemon, now: Result<SocketAddr, HttpsError>) {
+fn set_status(daemon: &DaemonContext, now: Result<SocketAddr, HttpsError>) {
     let now = now.map_err(|error| RemoteError(error.to_string()));
     let mut status = daemon.port.lock();
     if *status != now {
@@ -74,7 +74,7 @@ fn set_status(daemon: &Daemon, now: Result<SocketAddr, HttpsError>) {
 }
 
 /// Runs until `stop` is cancelled.
-pub(crate) async fn run(daemon: &Arc<Daemon>, settings: Option<&HttpsSettings>, stop: &CancellationToken) {
+pub(crate) async fn run(daemon: &Arc<DaemonContext>, settings: Option<&HttpsSettings>, stop: &CancellationToken) {
     let Some(settings) = settings.filter(|_| !daemon.is_witness()) else {
         return set_status(daemon, Err(HttpsError::Disabled));
     };
@@ -89,7 +89,7 @@ pub(crate) async fn run(daemon: &Arc<Daemon>, settings: Option<&HttpsSettings>, 
     }
 }
 
-async fn wait_for_users(daemon: &Daemon, exist: bool) {
+async fn wait_for_users(daemon: &DaemonContext, exist: bool) {
     let mut applied = daemon.consensus.watch();
     if applied.wait_for(|view| view.state.access.users.is_empty() != exist).await.is_err() {
         // The daemon is stopping.
@@ -97,7 +97,7 @@ async fn wait_for_users(daemon: &Daemon, exist: bool) {
     }
 }
 
-async fn serve(daemon: &Arc<Daemon>, settings: &HttpsSettings, closed: &CancellationToken) {
+async fn serve(daemon: &Arc<DaemonContext>, settings: &HttpsSettings, closed: &CancellationToken) {
     let open = async {
         loop {
             let opened = async { Ok::<_, HttpsError>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
@@ -121,7 +121,7 @@ async fn serve(daemon: &Arc<Daemon>, settings: &HttpsSettings, closed: &Cancella
         }
     };
     tokio::join!(
-        https::serve(Arc::new(Api(daemon.clone())), settings.web_ui, listener, current, closed.clone()),
+        https::serve(Arc::new(DaemonApiService(daemon.clone())), settings.web_ui, listener, current, closed.clone()),
         closed.run_until_cancelled(renew)
     );
 }
@@ -137,7 +137,7 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, HttpsError> {
     bound.map_err(|error| HttpsError::Listen(address, error))
 }
 
-async fn tls(daemon: &Daemon, settings: &HttpsSettings) -> Result<Arc<ServerConfig>, HttpsError> {
+async fn tls(daemon: &DaemonContext, settings: &HttpsSettings) -> Result<Arc<ServerConfig>, HttpsError> {
     if let Some((chain, key)) = &settings.certificate {
         let read =
             async |path: &PathBuf| tokio::fs::read(path).await.map_err(|error| HttpsError::Read(path.clone(), error));
@@ -170,7 +170,7 @@ async fn tls(daemon: &Daemon, settings: &HttpsSettings) -> Result<Arc<ServerConf
 }
 
 /// The names and addresses by which people reach this host.
-async fn subject_names(daemon: &Daemon) -> Vec<String> {
+async fn subject_names(daemon: &DaemonContext) -> Vec<String> {
     let node = daemon.identity.name();
     let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
     let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");

@@ -9,10 +9,10 @@ use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
     api_helpers::{propose, wait_applied},
-    daemon::Daemon,
+    daemon::DaemonContext,
     nodes::ca_key_replication::ClusterCaKeyError,
     peers::{
-        rpc::{Rpc, ask},
+        rpc::{RpcMethod, ask},
         rpc_client,
     },
 };
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) const NAMES_MAX: usize = 32;
 
 /// The CA certificate. The first call commits it.
-pub(crate) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ApiError> {
     if daemon.applied().access.authority.is_empty() {
         let certificate = query_key_holders(daemon, || ask::WebAuthority).await.map_err(|error| {
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
@@ -38,19 +38,19 @@ pub(crate) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
 }
 
 /// The certificates of removed nodes.
-pub(crate) fn revocations(daemon: &Daemon) -> RevokedNodeCertificates {
+pub(crate) fn revocations(daemon: &DaemonContext) -> RevokedNodeCertificates {
     let mut list = RevokedNodeCertificates::default();
     daemon.applied().removed.values().for_each(|node| list.add(node.name.clone(), node.at / 1_000));
     list
 }
 
 /// Has the CA sign a certificate.
-pub(crate) async fn sign(daemon: &Daemon, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
+pub(crate) async fn sign(daemon: &DaemonContext, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
     Ok(query_key_holders(daemon, || ask::SignPort(request.clone())).await?)
 }
 
-async fn query_key_holders<Q: Rpc<Response = Result<Vec<u8>, RemoteError>>>(
-    daemon: &Daemon,
+async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>>(
+    daemon: &DaemonContext,
     request: impl Fn() -> Q,
 ) -> Result<Vec<u8>, ClusterCaKeyError> {
     let (state, mut error) = (daemon.applied(), ClusterCaKeyError::Unreachable);
@@ -64,17 +64,17 @@ async fn query_key_holders<Q: Rpc<Response = Result<Vec<u8>, RemoteError>>>(
     Err(error)
 }
 
-fn local_authority(daemon: &Daemon) -> Result<HttpsCa, ClusterCaKeyError> {
+fn local_authority(daemon: &DaemonContext) -> Result<HttpsCa, ClusterCaKeyError> {
     let ca = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
     let secret = ca.derive_secret("the ports for users")?;
     HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(ClusterCaKeyError::Trust)
 }
 
-pub(crate) fn local_certificate(daemon: &Daemon) -> Result<Vec<u8>, ClusterCaKeyError> {
+pub(crate) fn local_certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ClusterCaKeyError> {
     local_authority(daemon)?.certificate().map_err(ClusterCaKeyError::Trust)
 }
 
-pub(crate) fn sign_local(daemon: &Daemon, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
+pub(crate) fn sign_local(daemon: &DaemonContext, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
     let state = daemon.applied();
     let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
     if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| is_allowed_name(&nodes, name)) {

@@ -13,7 +13,7 @@ use pollux_state::{
 
 use crate::{
     access::https_ca,
-    api_helpers::{Api, dry_run_commands, refusal_error},
+    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     peers::{rpc::ask, rpc_client},
 };
 
@@ -38,7 +38,7 @@ fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
     state.access.users.get_key_value(name).map(view).ok_or_else(|| refusal_error(&Refusal::NoSuchUser(name.to_owned())))
 }
 
-impl Users for Api {
+impl Users for DaemonApiService {
     async fn access(&self) -> Result<AccessView, ApiError> {
         let state = self.applied();
         let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
@@ -72,7 +72,7 @@ impl Users for Api {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     /// Generates a key. `command` gets only its hash; only the caller sees the secret.
     async fn with_new_key(
         &self,

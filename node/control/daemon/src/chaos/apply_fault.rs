@@ -13,7 +13,7 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use super::{daemon_process_faults, restart_delay, sysrq_host_reset};
-use crate::{daemon::Daemon, lifecycle::systemd_restart_query, peers::rpc::FaultRequest};
+use crate::{daemon::DaemonContext, lifecycle::systemd_restart_query, peers::rpc::FaultRequest};
 
 /// Longest delay of a datagram or of a disk operation, in milliseconds: anything slower counts as dead.
 const DELAY_MS_MAX: u32 = 10_000;
@@ -34,7 +34,7 @@ pub(super) enum FaultApplyError {
 }
 
 /// Rejects a fault that cannot be injected on this node, before it is proposed.
-pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
+pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &FaultRequest) -> Result<(), ApiError> {
     let name = daemon.identity.name();
     let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
     let rejected = |why: String, todo: &str| Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).todo(todo));
@@ -70,12 +70,12 @@ pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> R
     Ok(())
 }
 
-fn has_pools(daemon: &Daemon) -> bool {
+fn has_pools(daemon: &DaemonContext) -> bool {
     daemon.applied().pools.values().any(|pool| pool.node == daemon.identity.node())
 }
 
 /// Applies the fault until a deadline.
-pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant) -> Result<(), FaultApplyError> {
+pub(super) async fn begin(daemon: &DaemonContext, order: &FaultRequest, until: Instant) -> Result<(), FaultApplyError> {
     let left = until.saturating_duration_since(Instant::now());
     let delay = Duration::from_millis(order.delay_ms.into());
     let inject_storage_fault = |pool_fault, log_fault| match order.storage {
@@ -112,7 +112,7 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant)
     Ok(())
 }
 
-fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkFaultKind, until: Instant) {
+fn inject_network_fault(daemon: &DaemonContext, order: &FaultRequest, kind: LinkFaultKind, until: Instant) {
     let state = daemon.applied();
     let is_affected =
         |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));
@@ -126,7 +126,7 @@ fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkFaultKi
 }
 
 /// Ends all active effects early.
-pub(super) fn end(daemon: &Daemon) {
+pub(super) fn end(daemon: &DaemonContext) {
     daemon.endpoint.clear_fault();
     daemon.consensus.clear_log_fault();
     daemon.wall.clear_skew();

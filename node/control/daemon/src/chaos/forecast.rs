@@ -4,7 +4,7 @@ use pollux_api::{FaultKind, FaultyStorage, InjectFault, VmFate, VmForecast};
 use pollux_state::{
     ClusterState,
     id::NodeId,
-    placement::Scheduler,
+    placement::VmScheduler,
     vm::{Protection, Vm},
 };
 
@@ -55,7 +55,7 @@ pub(super) fn vms(
     let Some(impact) = impact(request) else { return Vec::new() };
     let breaks_disks = impact == NodeFaultImpact::NoStorage;
     let node = target.node.id;
-    let loss = Scheduler::new(state, down).plan_failover(node);
+    let loss = VmScheduler::new(state, down).plan_failover(node);
     let predict = |vm: &Vm| {
         let owner = vm.phase.owner().map(|owner| owner.node);
         let runs_there = owner == Some(node);

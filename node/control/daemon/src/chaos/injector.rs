@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     api_helpers::{propose, wait_applied},
-    daemon::Daemon,
+    daemon::DaemonContext,
     jobs::LocalInjectedFault,
     peers::rpc::FaultRequest,
 };
@@ -34,7 +34,7 @@ const RESPONSE_GRACE_MS: u64 = 200;
 const RETRY_MS: u64 = 1_000;
 
 /// Begins a fault of this node once the log has accepted it.
-pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result<FaultView, ApiError> {
+pub(crate) async fn inject_local(daemon: &DaemonContext, order: FaultRequest) -> Result<FaultView, ApiError> {
     apply_fault::check_injectable(daemon, &order).await?;
     let (id, clock) = (daemon.minter().next_id(), DaemonUptimeClock::start());
     let FaultRequest { permission, kind, ms, vm, .. } = order;
@@ -58,7 +58,7 @@ pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result
 }
 
 /// Carries out the faults of this node, for as long as the daemon runs.
-pub(crate) async fn run_injector(daemon: &Daemon) {
+pub(crate) async fn run_injector(daemon: &DaemonContext) {
     let (mut local, mut applied) = (daemon.faults.watch(), daemon.consensus.watch());
     let mut failure = String::new();
     loop {
@@ -100,7 +100,7 @@ pub(crate) async fn run_injector(daemon: &Daemon) {
 ///
 /// # Errors
 /// It could not be applied.
-async fn run_fault(daemon: &Daemon, fault: &LocalInjectedFault, until: Instant) -> Result<(), FaultApplyError> {
+async fn run_fault(daemon: &DaemonContext, fault: &LocalInjectedFault, until: Instant) -> Result<(), FaultApplyError> {
     tokio::select! {
         () = sleep(Duration::from_millis(RESPONSE_GRACE_MS)) => {}
         () = wait_aborted(daemon, fault.id) => return Ok(()),
@@ -121,7 +121,7 @@ async fn run_fault(daemon: &Daemon, fault: &LocalInjectedFault, until: Instant) 
 }
 
 /// Waits until a known fault is aborted, through the log or by a user of this daemon.
-async fn wait_aborted(daemon: &Daemon, id: OpId) {
+async fn wait_aborted(daemon: &DaemonContext, id: OpId) {
     let is_active =
         |view: &AppliedState| view.state.chaos.fault.as_ref().is_some_and(|fault| fault.id == id && !fault.aborted);
     let has_time = |local: &Option<LocalInjectedFault>| {

@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{forecast, target::FaultTarget};
-use crate::api_helpers::{Api, down_from_views};
+use crate::api_helpers::{DaemonApiService, down_from_views};
 
 /// Refuses a fault for the first problem that the request does not accept.
 pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) -> Result<(), ApiError> {
@@ -24,7 +24,7 @@ pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) 
         .todo(first.advice_or_accept()))
 }
 
-impl Api {
+impl DaemonApiService {
     /// The outcome for each VM, and the blocking problems that the request does not accept.
     pub(super) async fn assess_fault(
         &self,

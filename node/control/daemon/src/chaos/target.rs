@@ -59,7 +59,7 @@ fn process_node<'a>(state: &'a ClusterState, wanted: Option<&'a Node>, vm: &Vm) 
 mod tests {
     use pollux_state::{
         id::VmId,
-        vm::{StopCause, VmOwnershipPhase},
+        vm::{VmOwnershipPhase, VmStopCause},
     };
 
     use super::*;
@@ -68,7 +68,7 @@ mod tests {
     /// n1 runs web, with n2 as its secondary. cron is stopped.
     fn state() -> ClusterState {
         let mut state = lockstep_pair();
-        let phase = VmOwnershipPhase::Stopped { cause: StopCause::New };
+        let phase = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
         let mut cron = Vm { id: VmId(2), phase, pair: None, ..state.vms[&VmId(1)].clone() };
         cron.spec.name = "cron".into();
         state.vms.insert(cron.id, cron);

@@ -11,8 +11,8 @@ use futures::future::{LocalBoxFuture, join, join3};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
     VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
-    platform::{KeptGuestConfig, VmPlatform},
-    qemu::{QemuHost, QemuUidRange},
+    platform::{KeptGuestStoreConfig, VmPlatform},
+    qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_failpoints::{failpoints, safeguard_switches};
 use pollux_http::server;
@@ -23,20 +23,20 @@ use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_replication::BandwidthBudget;
 use pollux_state::{Proposal, id::Owner};
 use pollux_state_dir::{
-    cluster_switch,
     dir::{self, NodeConfigFile, StateDir},
+    identity_replacement,
 };
-use pollux_vm::{VmReplicatedStateView, VmTimeouts};
+use pollux_vm::{VmReplicatedState, VmTimeouts};
 use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::https::{self, HttpsSettings},
-    api_helpers::Api,
+    api_helpers::DaemonApiService,
     chaos,
     cluster_log::ClusterLog,
-    daemon::Daemon,
+    daemon::DaemonContext,
     error::DaemonRunError,
     jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
     lifecycle::{
@@ -109,7 +109,7 @@ async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError>
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
     let ioeventfd = config.ioeventfd;
     let machines = move |group: &str| {
-        Ok(Arc::new(QemuHost::start(qemu, &firmware, users, group, ioeventfd)?) as Arc<dyn VmPlatform>)
+        Ok(Arc::new(QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd)?) as Arc<dyn VmPlatform>)
     };
     Box::pin(run_with(config, shutdown, machines)).await
 }
@@ -158,7 +158,7 @@ struct RunningDaemon {
     config: DaemonRunConfig,
     dir: StateDir,
     node: NodeConfigFile,
-    daemon: Arc<Daemon>,
+    daemon: Arc<DaemonContext>,
     shutdown: ShutdownSignal,
     /// Cancelled once this node's own guests are off. Services for other nodes continue until then.
     guests_off: CancellationToken,
@@ -169,7 +169,7 @@ struct RunningDaemon {
 impl RunningDaemon {
     /// Serves the API. Without it the daemon cannot be controlled, so it exits.
     async fn serve(&self) -> Result<(), DaemonRunError> {
-        let api = Arc::new(Api(self.daemon.clone()));
+        let api = Arc::new(DaemonApiService(self.daemon.clone()));
         let served = server::serve(api, &self.config.socket, self.api_stop.clone()).await;
         self.shutdown.requested.cancel();
         served.map_err(|error| DaemonRunError::Api(error.to_string()))
@@ -222,7 +222,7 @@ impl RunningDaemon {
 
     /// Does the leader's work whenever this node leads.
     async fn lead(&self) {
-        let leader = Api(self.daemon.clone());
+        let leader = DaemonApiService(self.daemon.clone());
         self.guests_off.run_until_cancelled(Box::pin(pollux_leader::lead(&leader))).await;
     }
 
@@ -234,7 +234,8 @@ impl RunningDaemon {
     /// Serves metrics to anyone, if that is wanted.
     async fn serve_metrics(&self, metrics_listener: Option<TcpListener>) {
         if let Some(listener) = metrics_listener {
-            server::serve_metrics(Arc::new(Api(self.daemon.clone())), listener, self.api_stop.clone()).await;
+            server::serve_metrics(Arc::new(DaemonApiService(self.daemon.clone())), listener, self.api_stop.clone())
+                .await;
         }
     }
 
@@ -307,12 +308,12 @@ impl RunningDaemon {
     async fn keep_guests(&self, boot: String) -> Result<(), DaemonRunError> {
         let (applied, node) = (self.daemon.consensus.watch().borrow().clone(), self.daemon.identity.node());
         let state = applied.state.clone();
-        let kept_guests = KeptGuestConfig {
+        let kept_guests = KeptGuestStoreConfig {
             dir: self.dir.guests(),
             boot,
             wait: shutdown::keep_timeout(self.config.keep_guests),
             resume_generation: Box::new(move |vm, left| {
-                VmReplicatedStateView::from_state(&applied.state, applied.applied, vm).vm?.kept_generation(left, node)
+                VmReplicatedState::from_state(&applied.state, applied.applied, vm).vm?.kept_generation(left, node)
             }),
             volume_generation: Box::new(move |volume| Some(state.volumes.get(&volume)?.generation)),
         };
@@ -360,7 +361,7 @@ impl RunningDaemon {
 }
 
 /// Stops the node's VMs, then closes their volumes.
-async fn close(daemon: &Daemon, restarting: bool) {
+async fn close(daemon: &DaemonContext, restarting: bool) {
     if let Some(vms) = daemon.vms()
         && tokio::time::timeout(Duration::from_millis(VM_SHUTDOWN_MS_MAX), vms.shutdown()).await.is_err()
     {
@@ -383,8 +384,8 @@ async fn open_daemon(
     dir: &StateDir,
     stop: &CancellationToken,
     machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>>,
-) -> Result<Option<(Arc<Daemon>, NodeConfigFile)>, DaemonRunError> {
-    cluster_switch::finish(dir)?;
+) -> Result<Option<(Arc<DaemonContext>, NodeConfigFile)>, DaemonRunError> {
+    identity_replacement::finish(dir)?;
     failpoints::look_in(&config.dir);
     let mut node: NodeConfigFile = dir::read_json(&dir.node_file())?;
     let identity = NodeTlsIdentity::load(&dir.identity())?;
@@ -408,7 +409,7 @@ async fn open_daemon(
         return Ok(None);
     };
     let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
-    let daemon = Arc::new_cyclic(|weak_self| Daemon {
+    let daemon = Arc::new_cyclic(|weak_self| DaemonContext {
         weak_self: weak_self.clone(),
         dir: StateDir::open(&config.dir),
         identity,

@@ -10,7 +10,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{api_helpers::Api, daemon::Daemon, error::DaemonRunError, lifecycle::systemd_restart_query};
+use crate::{
+    api_helpers::DaemonApiService, daemon::DaemonContext, error::DaemonRunError, lifecycle::systemd_restart_query,
+};
 
 /// Time for guests that cannot wait for the next daemon to shut down, in milliseconds. It is short, because the others
 /// are paused meanwhile.
@@ -73,7 +75,7 @@ pub(crate) fn keep_timeout(keep: Duration) -> Duration {
 
 /// Hands the guests over to the next daemon. Those that cannot be kept, or all if no daemon follows, get time to shut
 /// down.
-pub(crate) async fn keep_or_stop_guests(daemon: &Arc<Daemon>, patience: ShutdownTimeouts) {
+pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, patience: ShutdownTimeouts) {
     let Some(vms) = daemon.vms().filter(|_| !daemon.is_witness()) else { return };
     // They run here afterwards, and are treated like the others.
     vms.finish_takeovers().await;
@@ -101,10 +103,10 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Arc<Daemon>, patience: Shutdown
 
 /// Migrates protected VMs away, presses the other guests' power buttons, and waits until they are off. Takes at most
 /// `patience`, half of it for the migrations.
-async fn shut_down_guests(daemon: &Arc<Daemon>, patience: Duration) {
+async fn shut_down_guests(daemon: &Arc<DaemonContext>, patience: Duration) {
     let Some(vms) = daemon.vms().filter(|_| !patience.is_zero()) else { return };
     let deadline = Instant::now() + patience;
-    if tokio::time::timeout(patience / 2, evacuate(&Api(daemon.clone()))).await.is_err() {
+    if tokio::time::timeout(patience / 2, evacuate(&DaemonApiService(daemon.clone()))).await.is_err() {
         tracing::warn!("some protected VMs could not be migrated away in time");
     }
     tracing::info!(?patience, "asking the guests to shut down");

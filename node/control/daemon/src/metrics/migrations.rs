@@ -23,17 +23,17 @@ pub(super) fn register() {
 
 /// The migrations counted so far; `None` before the first poll.
 #[derive(Debug, Default)]
-pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, MigrationMetricState>>);
+pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, CountedMigrationParts>>);
 
 /// The parts of a migration that are already counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct MigrationMetricState {
+struct CountedMigrationParts {
     ended: bool,
     /// Downtime; known only once the guest sends a frame, after the migration has ended.
     silence_ms: Option<u32>,
 }
 
-impl MigrationMetricState {
+impl CountedMigrationParts {
     fn new(ended: Option<&OperationResult>) -> Self {
         let silence_ms = if let Some(OperationResult::Succeeded(report)) = ended { report.silence_ms } else { None };
         Self { ended: ended.is_some(), silence_ms }
@@ -57,11 +57,11 @@ pub(crate) fn count_migrations<'a>(
     migrations: impl Iterator<Item = MigrationEntry<'a>>,
 ) {
     let Some(before) = known.0.take() else {
-        known.0 = Some(migrations.map(|(id, ended)| (id, MigrationMetricState::new(ended))).collect());
+        known.0 = Some(migrations.map(|(id, ended)| (id, CountedMigrationParts::new(ended))).collect());
         return;
     };
     let now = migrations.map(|(id, ended)| {
-        let (previous, current) = (before.get(&id), MigrationMetricState::new(ended));
+        let (previous, current) = (before.get(&id), CountedMigrationParts::new(ended));
         if previous.is_none() {
             ::metrics::counter!(MOVES_STARTED).increment(1);
         }

@@ -9,11 +9,11 @@ use pollux_raft::RaftRole;
 use pollux_state::{
     failover_history::CompletedFailover,
     node::Node,
-    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
-    daemon::Daemon,
+    daemon::DaemonContext,
     metrics::{self, CountedMigrations, FailoverMetricsSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
     peers::rpc_handlers,
     storage, views,
@@ -23,7 +23,7 @@ use crate::{
 const UPKEEP_MS: u64 = 10_000;
 
 /// Counts this node's migrations and leader changes for the daemon's lifetime.
-pub(crate) async fn count_events(daemon: Arc<Daemon>) {
+pub(crate) async fn count_events(daemon: Arc<DaemonContext>) {
     let mut known = CountedMigrations::default();
     let (mut applied, mut leader) = (daemon.consensus.watch(), daemon.consensus.leader());
     let mut last_leader = None;
@@ -50,13 +50,13 @@ pub(crate) async fn count_events(daemon: Arc<Daemon>) {
 }
 
 /// All current metrics, as text.
-pub(crate) async fn render(daemon: &Daemon) -> String {
+pub(crate) async fn render(daemon: &DaemonContext) -> String {
     let sample = collect(daemon).await;
     sample.publish();
     metrics::sort_output(&format!("{}\n\n{}", daemon.metrics.render(), sample.objects()))
 }
 
-async fn collect(daemon: &Daemon) -> MetricsSample {
+async fn collect(daemon: &DaemonContext) -> MetricsSample {
     let (state, status) = (daemon.applied(), daemon.consensus.status());
     let me = daemon.identity.node();
     let mut sample = MetricsSample {
@@ -94,14 +94,14 @@ async fn collect(daemon: &Daemon) -> MetricsSample {
     sample.unprotected = views::unprotected(state.vms.values(), host_ms()).unwrap_or_default();
     for vm in state.vms.values() {
         *sample.phases.entry(phase_label(vm)).or_default() += 1;
-        let start_failed = matches!(vm.phase, VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(_) });
+        let start_failed = matches!(vm.phase, VmOwnershipPhase::Stopped { cause: VmStopCause::StartFailed(_) });
         sample.at_risk += u64::from(state.is_unprotected(vm));
         match vm.protection {
             Protection::None => {}
             Protection::Lockstep => *sample.protected.entry("lockstep").or_default() += 1,
             Protection::Restart => *sample.protected.entry("restart").or_default() += 1,
         }
-        sample.failing += u64::from(start_failed && vm.desired == DesiredState::Running);
+        sample.failing += u64::from(start_failed && vm.desired == DesiredVmState::Running);
         if vm.phase.owner().is_some_and(|owner| owner.node == me) {
             let status = daemon.vms().and_then(|vms| vms.status(vm.id));
             let waits = rpc_handlers::disk_errors(daemon, vm.id).is_some();

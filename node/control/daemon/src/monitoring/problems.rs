@@ -13,8 +13,8 @@ use pollux_state::{
     ClusterState, UnixMs,
     ha_settings::HaSuspension,
     id::{NodeId, VmId},
-    placement::{Scheduler, candidate_has_replicas},
-    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+    placement::{VmScheduler, candidate_has_replicas},
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
@@ -74,7 +74,7 @@ fn log_problems(state: &ClusterState, status: &ConsensusStatus, quorum: bool) ->
 fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> Vec<Problem> {
     let mut problems = Vec::new();
     // For all VMs of dead hosts, if there are any.
-    let scheduler = LazyCell::new(|| Scheduler::new(state, down.clone()));
+    let scheduler = LazyCell::new(|| VmScheduler::new(state, down.clone()));
     for node in nodes {
         let unresponsive = node.silent_ms.unwrap_or_default() / 1000;
         let name = &node.name;
@@ -142,7 +142,7 @@ fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
 fn not_running(vm: &Vm) -> Option<Problem> {
     let name = &vm.spec.name;
     match (&vm.phase, vm.desired) {
-        (VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(detail) }, DesiredState::Running) => Some(Problem::new(
+        (VmOwnershipPhase::Stopped { cause: VmStopCause::StartFailed(detail) }, DesiredVmState::Running) => Some(Problem::new(
             ProblemCode::VmStartFailed,
             format!("VM {name} does not start ({} attempts): {detail}", vm.failed_starts),
             "fix the cause; the next attempt follows automatically",
@@ -212,7 +212,7 @@ pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Opti
     let what = format!("VM {name} was on node {host_name}, which is {}", down_state(state, host));
     let problem = |what, todo: &str| Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]);
     if vm.leased && vm.needs_lease() {
-        let scheduler = Scheduler::new(state, down.clone());
+        let scheduler = VmScheduler::new(state, down.clone());
         return Some(match scheduler.best_node(vm.into(), Some(host)) {
             Some(_) => problem(what, "none: the VM restarts on another node, unless a problem below prevents it"),
             None => problem(
@@ -275,7 +275,7 @@ fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
 
 /// Nodes whose VMs could not restart elsewhere, and those VMs.
 fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Vec<String>) {
-    let scheduler = Scheduler::new(state, down.clone());
+    let scheduler = VmScheduler::new(state, down.clone());
     // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
     let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
     for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {

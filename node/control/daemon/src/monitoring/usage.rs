@@ -10,15 +10,15 @@ use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    api_helpers::Api,
-    daemon::Daemon,
+    api_helpers::DaemonApiService,
+    daemon::DaemonContext,
     monitoring::usage_history::{SAMPLE_INTERVAL, UsageReading},
     name_lookup::{find_host, find_vm},
     peers::{rpc::ask, rpc_client},
 };
 
 /// Samples this host and its guests. Never returns.
-pub(crate) async fn watch(daemon: &Daemon) {
+pub(crate) async fn watch(daemon: &DaemonContext) {
     let (first, mut every) = (Instant::now(), interval(SAMPLE_INTERVAL));
     every.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -33,7 +33,7 @@ pub(crate) async fn watch(daemon: &Daemon) {
 }
 
 /// The guests that this node runs, each with its vCPU count. Standbys are excluded.
-async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
+async fn guests(daemon: &DaemonContext, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = daemon.vms() else { return guests };
     for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
@@ -56,7 +56,7 @@ fn memory_bytes(meminfo: &str) -> Option<u64> {
     Some(kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) << 10)
 }
 
-impl Api {
+impl DaemonApiService {
     /// The hosts that can be expected to answer.
     async fn responsive_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
         let down = self.down().await;
@@ -64,7 +64,7 @@ impl Api {
     }
 }
 
-impl ResourceUsage for Api {
+impl ResourceUsage for DaemonApiService {
     async fn usage(&self) -> Result<UsageView, ApiError> {
         let state = self.applied();
         let hosts = self.responsive_hosts(&state).await;

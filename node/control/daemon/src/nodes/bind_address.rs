@@ -3,11 +3,11 @@
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_link::{EndpointBindError, LinkService, QuicEndpoint, QuicEndpointOptions};
+use pollux_link::{EndpointBindError, PeerRequestHandler, QuicEndpoint, QuicEndpointOptions};
 use pollux_state_dir::dir::{self, NodeConfigFile};
 use tokio_util::sync::CancellationToken;
 
-use crate::{api_helpers::reject_requests_while, daemon::Daemon};
+use crate::{api_helpers::reject_requests_while, daemon::DaemonContext};
 
 /// Interval between checks for an address that this host does not have yet, in milliseconds.
 const POLL_MS: u64 = 500;
@@ -16,7 +16,7 @@ const POLL_MS: u64 = 500;
 /// `socket` fail with an explanation. Returns `None` if `stop` comes first.
 pub(crate) async fn bind(
     binding: QuicEndpointOptions,
-    service: Arc<dyn LinkService>,
+    service: Arc<dyn PeerRequestHandler>,
     stop: &CancellationToken,
     socket: &Path,
 ) -> Result<Option<QuicEndpoint>, EndpointBindError> {
@@ -54,7 +54,7 @@ fn missing_address_error(address: SocketAddr) -> ApiError {
 }
 
 /// Deletes the recorded addresses of other nodes as soon as the log has all of them.
-pub(crate) async fn prune_old_addresses(daemon: &Daemon, mut node: NodeConfigFile) {
+pub(crate) async fn prune_old_addresses(daemon: &DaemonContext, mut node: NodeConfigFile) {
     let mut applied = daemon.consensus.watch();
     let known =
         applied.wait_for(|view| !view.state.nodes.values().any(|other| node.moved.contains_key(&other.address)));

@@ -7,8 +7,8 @@ use pollux_state::{feature_level::TOKEN_CLOCKS_SINCE, id::NodeId};
 use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
-    api_helpers::Api,
-    daemon::Daemon,
+    api_helpers::DaemonApiService,
+    daemon::DaemonContext,
     name_lookup::find_node,
     peers::{
         rpc::{CaKey, ask},
@@ -41,7 +41,7 @@ pub(crate) enum ClusterCaKeyError {
     Trust(#[from] HttpsCertificateError),
 }
 
-impl Api {
+impl DaemonApiService {
     /// Gives the key to the node `name`, from this node or from another that has it.
     pub(crate) async fn copy_ca_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
         let state = self.state().await;
@@ -74,7 +74,7 @@ impl Api {
 }
 
 /// Sends this node's key to another node.
-pub(crate) async fn send_key(daemon: &Daemon, to: NodeId) -> Result<(), ClusterCaKeyError> {
+pub(crate) async fn send_key(daemon: &DaemonContext, to: NodeId) -> Result<(), ClusterCaKeyError> {
     if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
         return Err(ClusterCaKeyError::NotMember(to));
     }
@@ -84,7 +84,7 @@ pub(crate) async fn send_key(daemon: &Daemon, to: NodeId) -> Result<(), ClusterC
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.
-pub(crate) fn store_key(daemon: &Daemon, key: &CaKey) -> Result<(), ClusterCaKeyError> {
+pub(crate) fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(), ClusterCaKeyError> {
     if daemon.is_witness() {
         return Err(ClusterCaKeyError::Witness);
     }

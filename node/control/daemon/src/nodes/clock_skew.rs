@@ -8,7 +8,7 @@ use pollux_link::JoinToken;
 use pollux_state::id::NodeId;
 
 use crate::{
-    daemon::Daemon,
+    daemon::DaemonContext,
     peers::{
         rpc::{GuestProblems, ask},
         rpc_client,
@@ -20,7 +20,7 @@ const SKEW_THRESHOLD_MS: u64 = 3_000;
 
 /// Returns a node's problem report, and how far its clock is ahead of this node's in milliseconds (`None`: not
 /// reported).
-pub(crate) async fn query_node(daemon: &Daemon, node: NodeId) -> (GuestProblems, Option<i64>) {
+pub(crate) async fn query_node(daemon: &DaemonContext, node: NodeId) -> (GuestProblems, Option<i64>) {
     let sent_at = daemon.wall.now();
     let report = rpc_client::query(daemon, node, ask::Troubles).await.unwrap_or_default();
     let ahead = report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, daemon.wall.now()).cast_signed());
@@ -46,7 +46,7 @@ pub(crate) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
 }
 
 /// The current time by the clock of the node that made a token, or by this node's if that one cannot be asked.
-pub(crate) async fn token_issuer_time(daemon: &Daemon, secret: &[u8; 32]) -> u64 {
+pub(crate) async fn token_issuer_time(daemon: &DaemonContext, secret: &[u8; 32]) -> u64 {
     let issuer = daemon.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.by);
     let ahead = match issuer {
         Some(issuer) if issuer != daemon.identity.node() => query_node(daemon, issuer).await.1,

@@ -6,8 +6,8 @@ use pollux_state::{
     ClusterState,
     chaos::InjectedFault,
     id::NodeId,
-    placement::Scheduler,
-    vm::{DesiredState, Vm, VmOwnershipPhase},
+    placement::VmScheduler,
+    vm::{DesiredVmState, Vm, VmOwnershipPhase},
 };
 
 use crate::{api_helpers::DownNodes, name_list_format::format_names, storage};
@@ -26,7 +26,7 @@ pub(crate) fn node_down_problem(
     state: &ClusterState,
     node: &NodeView,
     down: &DownNodes,
-    scheduler: &Scheduler<'_>,
+    scheduler: &VmScheduler<'_>,
 ) -> Problem {
     let (id, silent) = (NodeId(node.id), node.silent_ms.unwrap_or_default() / 1000);
     let mut what = format!("node {} is {}: no heartbeat for {silent} s", node.name, down_state(state, id));
@@ -71,7 +71,7 @@ fn affected_vms<'a>(
     state: &'a ClusterState,
     node: NodeId,
     down: &DownNodes,
-    scheduler: &Scheduler<'_>,
+    scheduler: &VmScheduler<'_>,
 ) -> FailureEffects<'a> {
     let (mut off, mut restart, mut wait) = (Vec::new(), Vec::new(), Vec::new());
     let (mut failing_over, mut unprotected, mut reason) = (Vec::new(), Vec::new(), String::new());
@@ -126,7 +126,7 @@ pub(crate) fn runs_on(vm: &Vm, node: NodeId) -> bool {
 
 /// True if the VM is to be started on the node.
 pub(crate) fn starts_on(vm: &Vm, node: NodeId) -> bool {
-    matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired == DesiredState::Running && vm.home == node
+    matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired == DesiredVmState::Running && vm.home == node
 }
 
 #[cfg(test)]
@@ -141,7 +141,7 @@ mod tests {
     fn report(state: &ClusterState, down: &[u64]) -> Problem {
         let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
         let n1 = NodeView { silent_ms: Some(95_000), ..api_views::node() };
-        node_down_problem(state, &n1, &down, &Scheduler::new(state, down.clone()))
+        node_down_problem(state, &n1, &down, &VmScheduler::new(state, down.clone()))
     }
 
     /// A healthy pair needs no leader, so it may run on behind a broken network: nobody else starts the VM.

@@ -4,7 +4,7 @@ use std::{env, fmt::Display, path::Path};
 
 use pollux_agent::{
     platform::VmPlatform,
-    qemu::{QemuHost, QemuUidRange},
+    qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_api::{CheckState, CheckView};
 use pollux_state::node::HostInfo;
@@ -32,7 +32,7 @@ const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
 /// If the host cannot be checked at all.
 pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckView>> {
     let group = format!("pollux-check-{}", std::process::id());
-    let host = QemuHost::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None)?;
+    let host = QemuGuestLauncher::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None)?;
     let facts = host_info::gather(&host, false).await;
     let uefi = host.uefi(false);
     let swtpm = host.test_swtpm().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_link::{JoinToken, PeerRole, RpcFault, csr_public_key};
+use pollux_link::{JoinToken, PeerRole, RpcErrorReply, csr_public_key};
 use pollux_raft::ProposeError;
 use pollux_state::{Command, JoinTokenRefusal, Outcome, Proposal, Refusal, UnixMs, node::Node};
 use pollux_state_dir::bootstrap::key_hash;
@@ -11,7 +11,7 @@ use pollux_wire::{
     rpc_error_codes,
 };
 
-use crate::daemon::Daemon;
+use crate::daemon::DaemonContext;
 
 /// Time limit for the cluster's decision, in milliseconds.
 const DECIDE_MS_MAX: u64 = 8_000;
@@ -24,12 +24,16 @@ pub(crate) fn role_of(node: &Node) -> PeerRole {
 }
 
 /// Admits a node. `at` is the time by the clock of the node that made the token.
-pub(crate) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> Result<JoinReply, RpcFault> {
+pub(crate) async fn admit(
+    daemon: &DaemonContext,
+    at: UnixMs,
+    request: JoinRequest,
+) -> Result<JoinReply, RpcErrorReply> {
     let Some(authority) = &daemon.authority else {
         let reason = "this node does not have the cluster's CA key; ask one that has it";
-        return Err(RpcFault::new(rpc_error_codes::TRY_ANOTHER_NODE, reason));
+        return Err(RpcErrorReply::new(rpc_error_codes::TRY_ANOTHER_NODE, reason));
     };
-    let key = csr_public_key(&request.signing_request).map_err(RpcFault::malformed)?;
+    let key = csr_public_key(&request.signing_request).map_err(RpcErrorReply::malformed)?;
     let command = Command::Join {
         secret_hash: JoinToken::hash(&request.secret),
         name: request.name.clone(),
@@ -42,30 +46,30 @@ pub(crate) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> 
     let index = applied.index;
     let outcome = applied.outcome.into_result().map_err(|refusal| refusal_to_fault(&refusal))?;
     let Outcome::Joined(node) = outcome else {
-        return Err(RpcFault::internal(format!("unexpected outcome of a join: {outcome:?}")));
+        return Err(RpcErrorReply::internal(format!("unexpected outcome of a join: {outcome:?}")));
     };
     // The leader may have answered before this node has applied the entry.
     let mut applied = daemon.consensus.watch();
     let known = applied.wait_for(|view| view.applied >= index);
     if !matches!(tokio::time::timeout(Duration::from_millis(CATCH_UP_MS_MAX), known).await, Ok(Ok(_))) {
         let reason = "the node was admitted, but this node does not know its role yet";
-        return Err(RpcFault::new(rpc_error_codes::JOIN_UNDECIDED, reason));
+        return Err(RpcErrorReply::new(rpc_error_codes::JOIN_UNDECIDED, reason));
     }
     let state = daemon.applied();
     let role =
         state.nodes.get(&node).map(role_of).ok_or_else(|| refusal_to_fault(&Refusal::Removed(request.name.clone())))?;
     let certificate = authority
         .issue(node, &request.name, role, &request.signing_request)
-        .map_err(|error| RpcFault::internal(error.to_string()))?;
+        .map_err(|error| RpcErrorReply::internal(error.to_string()))?;
     tracing::info!(%node, %role, name = request.name, address = %request.address, "a node joined");
     let members = state.nodes.values().filter(|member| member.id != node).map(|member| (member.id, member.address));
     let ca = authority.certificate().to_vec();
     Ok(JoinReply { cluster: authority.cluster(), node, certificate, ca, members: members.collect() })
 }
 
-fn refusal_to_fault(refusal: &Refusal) -> RpcFault {
+fn refusal_to_fault(refusal: &Refusal) -> RpcErrorReply {
     let Refusal::Token(reason) = refusal else {
-        return RpcFault::new(rpc_error_codes::SERVICE_FIRST, refusal.to_string());
+        return RpcErrorReply::new(rpc_error_codes::SERVICE_FIRST, refusal.to_string());
     };
     let code = match reason {
         JoinTokenRefusal::Unknown | JoinTokenRefusal::InUse => rpc_error_codes::TOKEN_UNKNOWN,
@@ -73,13 +77,16 @@ fn refusal_to_fault(refusal: &Refusal) -> RpcFault {
         JoinTokenRefusal::Used { .. } => rpc_error_codes::TOKEN_USED,
         JoinTokenRefusal::Expired => rpc_error_codes::TOKEN_EXPIRED,
     };
-    RpcFault::new(code, refusal.to_string())
+    RpcErrorReply::new(code, refusal.to_string())
 }
 
-fn propose_error_to_fault(error: &ProposeError) -> RpcFault {
+fn propose_error_to_fault(error: &ProposeError) -> RpcErrorReply {
     if error.is_unknown() {
-        RpcFault::new(rpc_error_codes::JOIN_UNDECIDED, format!("it is unknown whether the node was admitted: {error}"))
+        RpcErrorReply::new(
+            rpc_error_codes::JOIN_UNDECIDED,
+            format!("it is unknown whether the node was admitted: {error}"),
+        )
     } else {
-        RpcFault::new(rpc_error_codes::TRY_ANOTHER_NODE, format!("the cluster could not decide: {error}"))
+        RpcErrorReply::new(rpc_error_codes::TRY_ANOTHER_NODE, format!("the cluster could not decide: {error}"))
     }
 }

@@ -9,4 +9,4 @@ pub(crate) mod host_info;
 pub(crate) mod join_admission;
 pub(crate) mod node_removal;
 pub(crate) mod quorum_loss_recovery;
-pub(crate) mod witness_disk_check;
+pub(crate) mod witness_disk_durability;

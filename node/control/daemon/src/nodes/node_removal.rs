@@ -18,8 +18,8 @@ use pollux_state::{
 use pollux_state_dir::dir::{self, NodeConfigFile, StateDir};
 
 use crate::{
-    api_helpers::{Api, dry_run_commands, proposal, submit},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, dry_run_commands, proposal, submit},
+    daemon::DaemonContext,
     error::DaemonRunError,
     name_list_format::format_names,
     name_lookup::{find_node, find_vm},
@@ -30,7 +30,7 @@ use crate::{
 /// Longest wait of a removed node until the log no longer needs its vote, in milliseconds.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
 
-impl Api {
+impl DaemonApiService {
     pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseVm) -> Result<VmView, ApiError> {
         let vm = find_vm(&*self.state().await, name)?.id;
         let expect = Generation(request.generation);
@@ -221,7 +221,7 @@ fn with_step_count(mut error: ApiError, done: usize, steps: usize) -> ApiError {
 }
 
 /// Waits until this node is removed. Returns the daemon's exit reason.
-pub(crate) async fn wait_removed(daemon: &Arc<Daemon>) -> DaemonRunError {
+pub(crate) async fn wait_removed(daemon: &Arc<DaemonContext>) -> DaemonRunError {
     let name = daemon.identity.name().to_owned();
     let how = match daemon.consensus.wait_for_removal().await {
         NodeRemovalNotice::Committed => "the cluster decided it".to_owned(),
@@ -233,7 +233,7 @@ pub(crate) async fn wait_removed(daemon: &Arc<Daemon>) -> DaemonRunError {
 
 /// Waits until the leader shows that this node's log lacks entries that the node had acknowledged. Returns the reason
 /// for the daemon to end and not to start again.
-pub(crate) async fn wait_log_loss(daemon: &Daemon, dir: &StateDir, node: &NodeConfigFile) -> DaemonRunError {
+pub(crate) async fn wait_log_loss(daemon: &DaemonContext, dir: &StateDir, node: &NodeConfigFile) -> DaemonRunError {
     let LostLogEntries { last, acknowledged } = daemon.consensus.wait_for_lost_entries().await;
     let name = daemon.identity.name().to_owned();
     let what = format!("its log ends at entry {last}, but it had acknowledged entry {acknowledged}");
@@ -246,7 +246,7 @@ pub(crate) async fn wait_log_loss(daemon: &Daemon, dir: &StateDir, node: &NodeCo
 }
 
 /// Keeps a removed node up until its removal no longer needs its vote.
-pub(crate) async fn leave(daemon: &Daemon) {
+pub(crate) async fn leave(daemon: &DaemonContext) {
     if !daemon.consensus.wait_for_demotion(Duration::from_millis(LEAVE_TIMEOUT_MS)).await {
         tracing::warn!("the cluster may still need this node's vote; if it has no quorum now, start this daemon again");
     }

@@ -35,12 +35,12 @@ use pollux_state::{
 };
 use pollux_state_dir::{
     bootstrap::key_hash,
-    cluster_switch,
     dir::{self, NodeConfigFile, StateDir, StateDirError},
     disaster_recovery_plan::{
         DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
         SurvivorRejoinReport,
     },
+    identity_replacement,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -171,7 +171,7 @@ impl OfflineRecoveryNode {
             return Err(ClusterRecoveryError::NoNode(path.to_owned()));
         }
         let lock = dir.lock()?;
-        cluster_switch::finish(&dir)?;
+        identity_replacement::finish(&dir)?;
         let node: NodeConfigFile = dir::read_json(&dir.node_file())?;
         let identity = NodeTlsIdentity::load(&dir.identity())?;
         let known = node.log.as_deref().and_then(|log| log.parse().ok());
@@ -345,7 +345,7 @@ pub async fn recover(
     let recovery = QuorumRecovery { cluster, founder: me, keys, operator: operator.to_owned(), at: host_ms() };
     let state = here.state().recover(place, &recovery)?;
 
-    let staged = cluster_switch::begin(&here.dir)?;
+    let staged = identity_replacement::begin(&here.dir)?;
     authority.save(&staged.authority())?;
     let survivors = StateDir::create(&here.dir.survivors())?;
     let mut files = BTreeMap::new();
@@ -369,8 +369,8 @@ pub async fn recover(
     }
     let log = quorum_loss_recovery::write(&staged.log(), &state, place, (me, here.node.listen))?;
     let node = NodeConfigFile { log: Some(log.to_string()), ..new_node_file(&here.node, &here.identity) };
-    let former = cluster_switch::commit(&here.dir, &here.identity, node)?;
-    cluster_switch::finish(&here.dir)?;
+    let former = identity_replacement::commit(&here.dir, &here.identity, node)?;
+    identity_replacement::finish(&here.dir)?;
     Ok(DisasterRecoveryReport {
         cluster: cluster.to_string(),
         node: plan.node.clone(),
@@ -435,11 +435,11 @@ pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, Cl
         Err(ClusterRecoveryError::Dir(StateDirError::InUse(_))) => (dir::read_json(&dir.node_file())?, None),
         Err(error) => return Err(error),
     };
-    let staged = cluster_switch::begin(&dir)?;
+    let staged = identity_replacement::begin(&dir)?;
     identity.save(&staged.identity())?;
-    let former = cluster_switch::commit(&dir, &own, new_node_file(&node, &own))?;
+    let former = identity_replacement::commit(&dir, &own, new_node_file(&node, &own))?;
     if lock.is_some() {
-        cluster_switch::finish(&dir)?;
+        identity_replacement::finish(&dir)?;
     }
     // The file holds a private key, and is no longer needed.
     if let Err(error) = dir::ignore_not_found(fs::remove_file(file)) {

@@ -7,7 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_link::{AllowedPeerRoles, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer};
+use pollux_link::{
+    AllowedPeerRoles, PeerRequestHandler, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
+};
 use pollux_replication::migration_forecast_sample;
 use pollux_state::id::NodeId;
 use pollux_vm::migration_messages::{BandwidthProbeHeader, ControlStreamHeader, PageStreamHeader};
@@ -20,7 +22,7 @@ use pollux_wire::{
 };
 
 use crate::{
-    daemon::Daemon,
+    daemon::DaemonContext,
     nodes::{clock_skew, join_admission},
     peers::rpc_handlers,
     vms::{console, screen},
@@ -30,21 +32,21 @@ use crate::{
 /// try again.
 #[derive(Default)]
 pub(crate) struct PeerService {
-    daemon: OnceLock<Arc<Daemon>>,
+    daemon: OnceLock<Arc<DaemonContext>>,
 }
 
 impl PeerService {
-    pub(crate) fn open(&self, daemon: Arc<Daemon>) {
+    pub(crate) fn open(&self, daemon: Arc<DaemonContext>) {
         // Only the daemon's start opens it.
         let _ = self.daemon.set(daemon);
     }
 
-    fn daemon(&self) -> Result<&Arc<Daemon>, RpcFault> {
-        self.daemon.get().ok_or_else(|| RpcFault::new(rpc_error_codes::BUSY, "the daemon is starting; try again"))
+    fn daemon(&self) -> Result<&Arc<DaemonContext>, RpcErrorReply> {
+        self.daemon.get().ok_or_else(|| RpcErrorReply::new(rpc_error_codes::BUSY, "the daemon is starting; try again"))
     }
 }
 
-impl LinkService for PeerService {
+impl PeerRequestHandler for PeerService {
     fn allowed(&self, method: u16) -> AllowedPeerRoles {
         match method {
             FORWARD => AllowedPeerRoles::All,
@@ -72,7 +74,7 @@ impl LinkService for PeerService {
         _class: TrafficClass,
         method: u16,
         body: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
         Box::pin(async move {
             let daemon = self.daemon()?;
             match method {
@@ -122,7 +124,7 @@ impl LinkService for PeerService {
         })
     }
 
-    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
         Box::pin(async move {
             let daemon = self.daemon()?;
             tracing::info!(%from, name = request.name, "a node asks to join");

@@ -50,7 +50,7 @@ pub(crate) enum RpcRetryPolicy {
 }
 
 /// An RPC with its response type.
-pub(crate) trait Rpc {
+pub(crate) trait RpcMethod {
     type Response: Serialize + DeserializeOwned;
     /// Converts to the wire form.
     fn into_request(self) -> RpcRequest;
@@ -75,7 +75,7 @@ macro_rules! rpcs {
             $($(#[$what])* pub(crate) struct $name $(($(pub(crate) $type),+))?;)*
         }
 
-        $(impl Rpc for ask::$name {
+        $(impl RpcMethod for ask::$name {
             type Response = $answer;
 
             fn into_request(self) -> RpcRequest {
@@ -100,7 +100,7 @@ rpcs! {
     /// Capacity and usage of the node's pools.
     Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again;
     /// The state of a volume that the node uses.
-    Volume(volume: VolumeId) -> Option<LiveVolume>, RPC_MS_MAX, Again;
+    Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again;
     /// Adds a directory as a pool, under the proposal ID `op`. Returns the pool and the log index of the change.
     AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again;
     /// Starts verification `op` of a volume's replicas, optionally repairing differences.
@@ -256,7 +256,7 @@ pub(crate) struct SnapshotOutcome {
 /// The state of a volume in use. Travels between daemons as JSON, so that either may be newer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct LiveVolume {
+pub(crate) struct LiveVolumeStatus {
     /// Its replicas.
     pub(crate) replicas: Vec<LiveReplicaStatus>,
     /// Number of in-flight requests.

@@ -23,8 +23,10 @@ use pollux_wire::{
 use tokio::time::Instant;
 
 use crate::{
-    daemon::Daemon,
-    peers::rpc::{FaultRequest, HotplugAction, Rpc, RpcRequest, RpcRetryPolicy, SnapshotOutcome, SnapshotRequest, ask},
+    daemon::DaemonContext,
+    peers::rpc::{
+        FaultRequest, HotplugAction, RpcMethod, RpcRequest, RpcRetryPolicy, SnapshotOutcome, SnapshotRequest, ask,
+    },
 };
 
 /// The failure of an RPC to the node that runs a VM.
@@ -41,13 +43,13 @@ pub(crate) enum RpcError {
 }
 
 /// Queries `node`, which may be this one; `None` if it does not respond in time.
-pub(crate) async fn query<Q: Rpc>(daemon: &Daemon, node: NodeId, request: Q) -> Option<Q::Response> {
+pub(crate) async fn query<Q: RpcMethod>(daemon: &DaemonContext, node: NodeId, request: Q) -> Option<Q::Response> {
     serde_json::from_slice(&try_send(daemon, node, request.into_request()).await?).ok()
 }
 
 /// Sends a fallible query to the node that runs a VM.
-pub(crate) async fn query_owner<T, Q: Rpc<Response = Result<T, RemoteError>>>(
-    daemon: &Daemon,
+pub(crate) async fn query_owner<T, Q: RpcMethod<Response = Result<T, RemoteError>>>(
+    daemon: &DaemonContext,
     node: NodeId,
     request: Q,
 ) -> Result<T, RpcError> {
@@ -55,16 +57,17 @@ pub(crate) async fn query_owner<T, Q: Rpc<Response = Result<T, RemoteError>>>(
 }
 
 /// Fetches a guest's console output from `node`, starting at offset `from`.
-pub(crate) async fn console_log(daemon: &Daemon, node: NodeId, vm: VmId, from: u64) -> Option<ConsoleLog> {
+pub(crate) async fn console_log(daemon: &DaemonContext, node: NodeId, vm: VmId, from: u64) -> Option<ConsoleLog> {
     let body = try_send(daemon, node, ask::Log(vm, from).into_request()).await?;
-    let (start, bytes): <ask::Log as Rpc>::Response = cbor_record::decode(&body, EncodedSizeLimit::Control).ok()?;
+    let (start, bytes): <ask::Log as RpcMethod>::Response =
+        cbor_record::decode(&body, EncodedSizeLimit::Control).ok()?;
     // Reject a response whose end offset overflows.
     start.checked_add(bytes.len() as u64)?;
     Some(ConsoleLog { start, bytes })
 }
 
 /// Asks `node` whether such a VM could reach the external network. A node that cannot tell reports no problems.
-pub(crate) async fn check_uplinks(daemon: &Daemon, node: NodeId, spec: &VmSpec) -> VmNetworkWarnings {
+pub(crate) async fn check_uplinks(daemon: &DaemonContext, node: NodeId, spec: &VmSpec) -> VmNetworkWarnings {
     if spec.nics.is_empty() || daemon.applied().level < UPLINK_CHECK_SINCE {
         return VmNetworkWarnings::default();
     }
@@ -72,8 +75,8 @@ pub(crate) async fn check_uplinks(daemon: &Daemon, node: NodeId, spec: &VmSpec) 
 }
 
 /// Sends `node` a command concerning a lockstep VM.
-pub(crate) async fn command<Q: Rpc<Response = Result<(), RemoteError>>>(
-    daemon: &Daemon,
+pub(crate) async fn command<Q: RpcMethod<Response = Result<(), RemoteError>>>(
+    daemon: &DaemonContext,
     node: NodeId,
     request: Q,
     what: &str,
@@ -91,8 +94,8 @@ pub(crate) async fn command<Q: Rpc<Response = Result<(), RemoteError>>>(
 }
 
 /// Sends `node` a command concerning the cluster's CA key.
-pub(crate) async fn ca_key_command<Q: Rpc<Response = Result<(), RemoteError>>>(
-    daemon: &Daemon,
+pub(crate) async fn ca_key_command<Q: RpcMethod<Response = Result<(), RemoteError>>>(
+    daemon: &DaemonContext,
     node: NodeId,
     request: Q,
     what: &str,
@@ -115,8 +118,8 @@ struct RpcErrorHints<'a> {
 }
 
 /// Runs a command on `node` and returns its response.
-async fn execute<Q: Rpc>(
-    daemon: &Daemon,
+async fn execute<Q: RpcMethod>(
+    daemon: &DaemonContext,
     node: NodeId,
     request: Q,
     RpcErrorHints { what, if_unreachable, if_no_response }: RpcErrorHints<'_>,
@@ -140,7 +143,7 @@ async fn execute<Q: Rpc>(
 
 /// Adds a directory of `node` as a pool. Returns the pool and the log index of the change.
 pub(crate) async fn add_pool(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     node: NodeId,
     name: String,
     path: String,
@@ -155,7 +158,7 @@ pub(crate) async fn add_pool(
 
 /// Has `node` compare the replicas of a volume.
 pub(crate) async fn verify(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     node: NodeId,
     volume: VolumeId,
     repair: bool,
@@ -169,14 +172,14 @@ pub(crate) async fn verify(
 }
 
 /// Has `node` notify a guest that its volume has grown.
-pub(crate) async fn grow(daemon: &Daemon, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), RpcError> {
+pub(crate) async fn grow(daemon: &DaemonContext, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), RpcError> {
     let response = send(daemon, node, ask::Grow(vm, volume).into_request()).await?;
-    Ok(serde_json::from_slice::<<ask::Grow as Rpc>::Response>(&response)??)
+    Ok(serde_json::from_slice::<<ask::Grow as RpcMethod>::Response>(&response)??)
 }
 
 /// Hotplugs or unplugs a device of a VM on `node`. Returns the log index of the change.
 pub(crate) async fn hotplug(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     node: NodeId,
     vm: VmId,
     device: HotpluggableDevice,
@@ -196,7 +199,7 @@ pub(crate) async fn hotplug(
 
 /// Has `node` take a snapshot of the disks of a VM that it runs.
 pub(crate) async fn take_snapshot(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     node: NodeId,
     request: SnapshotRequest,
 ) -> Result<SnapshotOutcome, ApiError> {
@@ -210,7 +213,7 @@ pub(crate) async fn take_snapshot(
 
 /// Injects a fault into `node`. Its response is authoritative: if it is the leader, others learn of the fault only
 /// after an election.
-pub(crate) async fn inject(daemon: &Daemon, node: NodeId, fault: FaultRequest) -> Result<FaultView, ApiError> {
+pub(crate) async fn inject(daemon: &DaemonContext, node: NodeId, fault: FaultRequest) -> Result<FaultView, ApiError> {
     let hints = RpcErrorHints {
         what: "inject a fault",
         if_unreachable: "nothing was done; check with `pollux node list` that the node is alive",
@@ -231,13 +234,13 @@ pub(crate) enum RpcTransportError {
 }
 
 /// Sends a read-only RPC, and only logs a failure.
-async fn try_send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Option<Bytes> {
+async fn try_send(daemon: &DaemonContext, node: NodeId, request: RpcRequest) -> Option<Bytes> {
     let log_failure = |error: RpcTransportError| tracing::debug!(%node, %error, "a daemon did not respond");
     send(daemon, node, request).await.map_err(log_failure).ok()
 }
 
 /// Sends an RPC over the link, or handles it locally if `node` is this one.
-async fn send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Result<Bytes, RpcTransportError> {
+async fn send(daemon: &DaemonContext, node: NodeId, request: RpcRequest) -> Result<Bytes, RpcTransportError> {
     let (ms_max, repeat) = request.policy();
     let deadline = Duration::from_millis(ms_max);
     if node == daemon.identity.node() {

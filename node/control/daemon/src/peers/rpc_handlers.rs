@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use pollux_agent::{VmNetworkWarnings, VmRequestError};
 use pollux_api::UserView;
 use pollux_http::caller;
-use pollux_link::{PeerAddress, PeerRole, RpcFault};
+use pollux_link::{PeerAddress, PeerRole, RpcErrorReply};
 use pollux_pools::NodeStorage;
 use pollux_raft::LinearizableReadError;
 use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
@@ -23,9 +23,9 @@ use pollux_wire::{
 use crate::{
     access::https_ca,
     chaos,
-    daemon::Daemon,
+    daemon::DaemonContext,
     nodes::ca_key_replication,
-    peers::rpc::{GuestProblems, HotplugAction, Rpc, RpcRequest, VmRuntimeStatus, ask},
+    peers::rpc::{GuestProblems, HotplugAction, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
 };
@@ -53,32 +53,33 @@ enum RpcHandlerError {
 
 /// Handles an RPC from a peer whose certificate has `role`.
 pub(crate) async fn handle_peer_rpc(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     role: PeerRole,
     method: u16,
     body: &[u8],
-) -> Result<Bytes, RpcFault> {
+) -> Result<Bytes, RpcErrorReply> {
     let read = match method {
         FORWARD_FOR => cbor_record::decode::<(UserView, RpcRequest)>(body, EncodedSizeLimit::Control)
             .map(|(user, it)| (Some(user), it)),
         _ => cbor_record::decode(body, EncodedSizeLimit::Control).map(|rpc| (None, rpc)),
     };
-    let (user, rpc) = read.map_err(|error| RpcFault { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
+    let (user, rpc) =
+        read.map_err(|error| RpcErrorReply { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
     let uses_ca_key = matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_));
     if role != PeerRole::Member && uses_ca_key {
-        return Err(RpcFault::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
+        return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
     }
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
-    response.map_err(|RemoteError(text)| RpcFault { code: rpc_error_codes::INTERNAL, text })
+    response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
 }
 
 /// Handles an RPC without checking the caller.
-pub(crate) fn handle_rpc(daemon: &Daemon, rpc: RpcRequest) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
+pub(crate) fn handle_rpc(daemon: &DaemonContext, rpc: RpcRequest) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
     Box::pin(dispatch(daemon, rpc))
 }
 
-async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
+async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
     let response = match rpc {
         RpcRequest::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
         RpcRequest::Log(vm, from) => {
@@ -138,7 +139,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
     response.map(Bytes::from)
 }
 
-fn local_vm_status(daemon: &Daemon, vm: VmId) -> VmRuntimeStatus {
+fn local_vm_status(daemon: &DaemonContext, vm: VmId) -> VmRuntimeStatus {
     let status = daemon.vms().and_then(|vms| vms.status(vm));
     let progress = status.as_ref().and_then(|status| status.progress);
     let trouble = disk_errors(daemon, vm);
@@ -159,9 +160,9 @@ fn local_vm_status(daemon: &Daemon, vm: VmId) -> VmRuntimeStatus {
     }
 }
 
-fn local_problems(daemon: &Daemon) -> GuestProblems {
+fn local_problems(daemon: &DaemonContext) -> GuestProblems {
     let state = daemon.applied();
-    let each = |reason: fn(&Daemon, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
+    let each = |reason: fn(&DaemonContext, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
         state.vms.keys().filter_map(|vm| Some((*vm, reason(daemon, *vm)?))).collect()
     };
     GuestProblems {
@@ -173,13 +174,13 @@ fn local_problems(daemon: &Daemon) -> GuestProblems {
     }
 }
 
-fn is_output_held(daemon: &Daemon, vm: VmId) -> bool {
+fn is_output_held(daemon: &DaemonContext, vm: VmId) -> bool {
     let status = daemon.vms().and_then(|vms| vms.status(vm));
     status.is_some_and(|status| status.activity == pollux_vm::VmActivity::OutputHeld)
 }
 
 /// How lockstep stalls a local guest, if it does.
-fn stall_reason(daemon: &Daemon, vm: VmId) -> Option<String> {
+fn stall_reason(daemon: &DaemonContext, vm: VmId) -> Option<String> {
     if is_output_held(daemon, vm) {
         return Some(OUTPUT_HELD.to_owned());
     }
@@ -188,62 +189,66 @@ fn stall_reason(daemon: &Daemon, vm: VmId) -> Option<String> {
 }
 
 /// Why NICs of a local guest are disconnected, if any are.
-fn nic_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
+fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
     let nics = daemon.vms()?.disconnected_nics(vm).into_iter().map(|(mac, reason)| format!("{mac}: {reason}"));
     nics.reduce(|all, one| format!("{all}; {one}"))
 }
 
 /// Why a local guest's firmware variables cannot be saved, if so.
-fn save_error(daemon: &Daemon, vm: VmId) -> Option<String> {
+fn save_error(daemon: &DaemonContext, vm: VmId) -> Option<String> {
     let (volume, reason) = daemon.vms()?.unsaved_firmware(vm)?;
     Some(describe_volume_error(daemon, volume, &reason))
 }
 
 /// Formats a volume error with names instead of IDs.
-fn describe_volume_error(daemon: &Daemon, id: VolumeId, reason: &str) -> String {
+fn describe_volume_error(daemon: &DaemonContext, id: VolumeId, reason: &str) -> String {
     let state = daemon.applied();
     let volume = state.volumes.get(&id).map_or_else(|| id.to_string(), |it| format!("volume {}", it.name));
     format!("{volume}: {}", state.resolve_ids(reason))
 }
 
 /// The disk errors that have paused a local guest, if any.
-pub(crate) fn disk_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
+pub(crate) fn disk_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
     let stalled = daemon.vms()?.stalled_volumes(vm);
     let troubles = stalled.into_iter().map(|(volume, reason)| describe_volume_error(daemon, volume, &reason));
     troubles.reduce(|all, one| format!("{all}; {one}"))
 }
 
 /// Samples a local guest's writes and the link to `to`, for a migration forecast.
-async fn handle_sample(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RpcHandlerError> {
+async fn handle_sample(
+    daemon: &DaemonContext,
+    vm: VmId,
+    to: NodeId,
+) -> Result<MigrationForecastSample, RpcHandlerError> {
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.sample(vm, &peer_address(daemon, to)?).await?)
 }
 
 /// Estimates the lockstep overhead of a local VM with `to` as its secondary.
-async fn handle_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
+async fn handle_forecast(daemon: &DaemonContext, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
 }
 
-async fn handle_failover(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), RpcHandlerError> {
+async fn handle_failover(daemon: &DaemonContext, vm: VmId, hard: bool) -> Result<(), RpcHandlerError> {
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.fail_over(vm, hard).await?)
 }
 
-async fn handle_grow(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
+async fn handle_grow(daemon: &DaemonContext, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
     // The caller has seen the new size committed, but this node may lag.
     let current = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
     current.map_err(RpcHandlerError::SizeUnconfirmed)?;
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.grow_disk(vm, volume).await?)
 }
 
-async fn handle_compare(daemon: &Daemon, vm: VmId) -> Result<(), RpcHandlerError> {
+async fn handle_compare(daemon: &DaemonContext, vm: VmId) -> Result<(), RpcHandlerError> {
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.compare(vm).await?)
 }
 
-fn peer_address(daemon: &Daemon, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {
+fn peer_address(daemon: &DaemonContext, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {
     let address = daemon.applied().nodes.get(&node).map(|node| node.address);
     Ok(PeerAddress { node, address: address.ok_or(RpcHandlerError::UnknownNode(node))? })
 }
 
-fn json<Q: Rpc>(response: &Q::Response) -> Result<Vec<u8>, RemoteError> {
+fn json<Q: RpcMethod>(response: &Q::Response) -> Result<Vec<u8>, RemoteError> {
     for_peer(serde_json::to_vec(response))
 }
 

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_agent::QuiesceGuard;
+use pollux_agent::GuestQuiesceGuard;
 use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
 use pollux_disk::{DiskOp, perform};
 use pollux_http::caller::with_caller;
@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::{
     api_helpers::{hold_error, propose, starting_error},
-    daemon::Daemon,
+    daemon::DaemonContext,
     peers::{
         rpc::{SnapshotOutcome, SnapshotRequest, ask},
         rpc_client,
@@ -50,14 +50,14 @@ type SnapshotSources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
 
 /// Snapshots volumes that this node writes to, or unused ones. Continues if the caller goes away, because held volumes
 /// must be released.
-pub(crate) async fn take(daemon: &Daemon, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+pub(crate) async fn take(daemon: &DaemonContext, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
     let (volumes, here) =
         (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
     let taken = volumes.run_detached(with_caller(Box::pin(async move { take_local(&here, request).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
-async fn take_local(daemon: &Daemon, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+async fn take_local(daemon: &DaemonContext, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
     let (vms, volumes) = (daemon.vms().ok_or_else(starting_error)?, daemon.volumes().ok_or_else(starting_error)?);
     let (mut pause, mut held) = (None, Vec::new());
     match request.vm {
@@ -99,7 +99,7 @@ async fn take_local(daemon: &Daemon, request: SnapshotRequest) -> Result<Snapsho
 }
 
 /// Lets the guest run again. Fails if it has done so already, because its pause took too long.
-async fn resume(pause: Option<QuiesceGuard>, taken: &mut SnapshotOutcome) -> Result<(), ApiError> {
+async fn resume(pause: Option<GuestQuiesceGuard>, taken: &mut SnapshotOutcome) -> Result<(), ApiError> {
     let Some(pause) = pause else { return Ok(()) };
     if !pause.is_paused() {
         return Err(ApiError::new(ErrorCode::Timeout, "the nodes did not respond while the guest was paused")
@@ -171,7 +171,7 @@ fn sources(
 
 /// Has the nodes pin all sources. Those that fail are left out, as long as each volume keeps one.
 async fn pin(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     sources: &mut SnapshotSources,
     moment: u64,
@@ -201,7 +201,7 @@ async fn pin(
 
 /// Commits the snapshots and adds them to `made`.
 async fn propose_snapshots(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     request: &SnapshotRequest,
     sources: SnapshotSources,
     moment: u64,
@@ -219,7 +219,7 @@ async fn propose_snapshots(
 }
 
 /// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down. Returns the state then.
-pub(super) async fn wait_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<ClusterState> {
+pub(super) async fn wait_cloned(daemon: &DaemonContext, volumes: &[VolumeId]) -> Arc<ClusterState> {
     let is_settled = |state: &ClusterState| {
         let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
         let mut unmade = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
@@ -233,7 +233,7 @@ pub(super) async fn wait_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<Cl
 }
 
 /// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
-async fn confirm_clones(daemon: &Daemon, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
+async fn confirm_clones(daemon: &DaemonContext, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
     let mut index = 0;
     for id in made {
         let deleted = || ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile");

@@ -8,7 +8,7 @@ use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
     id::{NodeId, ReplicaId, VmId, VolumeId},
-    vm::{DesiredState, Disk, Vm, VmSpecChange},
+    vm::{AttachedDisk, DesiredVmState, Vm, VmSpecChange},
     volume::Volume,
 };
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     api_helpers::{DownNodes, dry_run_commands},
-    daemon::Daemon,
+    daemon::DaemonContext,
 };
 
 /// The steps that abandon a node's data, and their effects.
@@ -56,12 +56,12 @@ pub(crate) struct NvramReplacement {
     pub(crate) volume: NvramVolume,
     vm: VmId,
     /// Its other volumes.
-    disks: Vec<Disk>,
+    disks: Vec<AttachedDisk>,
 }
 
 impl NvramReplacement {
     /// Attaches the `created` volume to the VM.
-    pub(crate) fn command(&self, created: Vec<Disk>) -> Command {
+    pub(crate) fn command(&self, created: Vec<AttachedDisk>) -> Command {
         let disks = Some(self.disks.iter().cloned().chain(created).collect());
         VmCommand::ChangeVm { vm: self.vm, change: VmSpecChange { disks, ..VmSpecChange::default() } }.into()
     }
@@ -78,7 +78,7 @@ pub(crate) fn only_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item 
 /// # Errors
 /// A step would be rejected, or another replica may be recoverable.
 pub(crate) fn plan_data_loss(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: ClusterState,
     node: NodeId,
     operator: &str,
@@ -104,7 +104,7 @@ pub(crate) fn plan_data_loss(
 
 /// The steps so far.
 struct DataLossPlanner<'a> {
-    daemon: &'a Daemon,
+    daemon: &'a DaemonContext,
     /// The lost node.
     node: NodeId,
     operator: &'a str,
@@ -139,8 +139,9 @@ impl DataLossPlanner<'_> {
     fn abandon_volume(&mut self, id: VolumeId) -> Result<(), ApiError> {
         let Some(volume) = self.state.volumes.get(&id).cloned() else { return Ok(()) };
         let user = volume.user.and_then(|vm| self.state.vms.get(&vm)).cloned();
-        if let Some(vm) = user.as_ref().filter(|vm| vm.phase.owner().is_none() && vm.desired == DesiredState::Running) {
-            let desired = DesiredState::Stopped { force: false };
+        if let Some(vm) = user.as_ref().filter(|vm| vm.phase.owner().is_none() && vm.desired == DesiredVmState::Running)
+        {
+            let desired = DesiredVmState::Stopped { force: false };
             self.step(VmCommand::SetDesired { vm: vm.id, desired, home: None })?;
             self.plan.stopped.push(vm.spec.name.clone());
         }

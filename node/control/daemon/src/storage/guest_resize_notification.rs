@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use pollux_state::id::VolumeId;
 use tokio::time::{sleep, timeout};
 
-use crate::{daemon::Daemon, peers::rpc_client};
+use crate::{daemon::DaemonContext, peers::rpc_client};
 
 /// Time for which the request waits, and for which this daemon keeps trying.
 const WAIT: Duration = Duration::from_secs(9);
@@ -15,7 +15,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(super) const PENDING_MESSAGE: &str = "the guest does not see the new size yet; this node retries for ten minutes";
 
 /// True if the guest has the new size by now, or does not run.
-pub(super) async fn notify_guest(daemon: &Arc<Daemon>, volume: VolumeId) -> bool {
+pub(super) async fn notify_guest(daemon: &Arc<DaemonContext>, volume: VolumeId) -> bool {
     let Some(volumes) = daemon.volumes() else { return false };
     let daemon = daemon.clone();
     let retrying = async move {

@@ -6,22 +6,25 @@ use pollux_state::id::VolumeId;
 use pollux_volume::VolumeStatus;
 
 use crate::{
-    daemon::Daemon,
-    peers::rpc::{LiveReplicaStatus, LiveVolume},
+    daemon::DaemonContext,
+    peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 
 /// The state of a volume that this node uses.
-pub(crate) fn local_volume_status(daemon: &Daemon, volume: VolumeId) -> Option<LiveVolume> {
-    daemon.volumes()?.status(volume).map(LiveVolume::from)
+pub(crate) fn local_volume_status(daemon: &DaemonContext, volume: VolumeId) -> Option<LiveVolumeStatus> {
+    daemon.volumes()?.status(volume).map(LiveVolumeStatus::from)
 }
 
 /// Bytes copied to these replicas, and bytes left to copy.
-pub(super) fn copy_progress<'a>(reports: impl Iterator<Item = &'a LiveVolume>, replicas: &BTreeSet<u64>) -> (u64, u64) {
+pub(super) fn copy_progress<'a>(
+    reports: impl Iterator<Item = &'a LiveVolumeStatus>,
+    replicas: &BTreeSet<u64>,
+) -> (u64, u64) {
     let of_them = reports.flat_map(|live| &live.replicas).filter(|it| replicas.contains(&it.id));
     of_them.fold((0, 0), |(copied, left), it| (copied + it.copied, left + it.lacks))
 }
 
-impl From<VolumeStatus> for LiveVolume {
+impl From<VolumeStatus> for LiveVolumeStatus {
     fn from(status: VolumeStatus) -> Self {
         let replicas = status.replicas.into_iter().map(|it| LiveReplicaStatus {
             id: it.id.0,

@@ -16,14 +16,14 @@ use pollux_state::{
 
 use super::usage_on;
 use crate::{
-    api_helpers::{Api, DownNodes},
+    api_helpers::{DaemonApiService, DownNodes},
     name_list_format::format_names,
 };
 
 /// The space of all pools whose nodes answer.
 pub(crate) type SpaceByPool = BTreeMap<PoolId, PoolCapacity>;
 
-impl Api {
+impl DaemonApiService {
     /// Asks the nodes that are up for the space in their pools.
     pub(crate) async fn pool_space(&self, state: &ClusterState, down: &DownNodes) -> SpaceByPool {
         let nodes = state.pools.values().map(|pool| pool.node);

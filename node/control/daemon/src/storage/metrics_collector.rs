@@ -9,13 +9,13 @@ use pollux_state::ClusterState;
 use super::{local_usage, local_volume_status, views};
 use crate::{
     api_helpers::DownNodes,
-    daemon::Daemon,
+    daemon::DaemonContext,
     metrics::{HEALTHS, MetricsSample, PoolMetricsSample, VolumeMetricsSample},
 };
 
 /// Adds the space of this node's pools, the state of the volumes that it uses, and the health of all volumes in the
 /// cluster.
-pub(crate) async fn collect_metrics(daemon: &Daemon, state: &ClusterState, sample: &mut MetricsSample) {
+pub(crate) async fn collect_metrics(daemon: &DaemonContext, state: &ClusterState, sample: &mut MetricsSample) {
     let compared: BTreeMap<_, _> =
         daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default().into_iter().collect();
     for volume in state.volumes.values() {

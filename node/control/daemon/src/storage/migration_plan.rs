@@ -13,7 +13,7 @@ use pollux_state::{
 };
 
 use super::usage_on;
-use crate::daemon::Daemon;
+use crate::daemon::DaemonContext;
 
 /// The reason why no pool of the target node can be chosen.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ enum VolumeMigrationAction {
 
 /// Plans the storage part of migrating `vm` to `to`. Pools are queried for space only if something must be copied.
 pub(crate) async fn plan(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     vm: &Vm,
     to: NodeId,
@@ -68,7 +68,7 @@ pub(crate) async fn plan(
 /// Plans the storage migrations that let `to` replace `from` as the secondary of `vm`. Volumes with a replica on `to`
 /// need none.
 pub(crate) async fn plan_for_secondary(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     vm: &Vm,
     from: NodeId,
@@ -84,7 +84,7 @@ fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a 
 }
 
 async fn plan_volumes(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     volumes: Vec<&Volume>,
     (source, to): (NodeId, NodeId),
@@ -112,7 +112,12 @@ async fn plan_volumes(
 }
 
 /// The space of the pools on the target, and on the nodes with the replicas that would be read.
-async fn usage(daemon: &Daemon, state: &ClusterState, to: NodeId, along: &[VolumeMigratingWithVm]) -> Vec<PoolUsage> {
+async fn usage(
+    daemon: &DaemonContext,
+    state: &ClusterState,
+    to: NodeId,
+    along: &[VolumeMigratingWithVm],
+) -> Vec<PoolUsage> {
     let copied = along.iter().filter_map(|it| state.volumes.get(&it.volume));
     let nodes = copied.filter_map(|it| state.node_of_replica(it, it.authority)).chain([to]).collect();
     usage_on(daemon, &nodes).await

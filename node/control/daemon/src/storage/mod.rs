@@ -5,6 +5,7 @@
 
 mod abandon_lost_data;
 mod guest_resize_notification;
+mod job_created_volumes;
 mod live_status;
 mod low_space_warnings;
 mod metrics_collector;
@@ -12,7 +13,6 @@ mod migration_plan;
 pub(crate) mod nvram;
 mod pools;
 mod problems;
-mod provisioning;
 mod scrub_results;
 mod transfers;
 mod verify;
@@ -37,7 +37,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{Api, DownNodes, down_nodes},
+    api_helpers::{DaemonApiService, DownNodes, down_nodes},
     name_lookup::{find_node, find_vm, not_found},
     peers::{
         rpc::{HotplugAction, ask},
@@ -47,18 +47,18 @@ use crate::{
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
+pub(crate) use job_created_volumes::{discard_volumes, wait_created};
 pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{SpaceByPool, capacity_problems};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
 pub(crate) use pools::{add_local_pool, local_usage, usage_on};
 pub(crate) use problems::{volume_problem, volume_problems};
-pub(crate) use provisioning::{discard_volumes, wait_created};
 pub(crate) use scrub_results::scrub_problems;
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
-impl Storage for Api {
+impl Storage for DaemonApiService {
     async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
         let state = self.applied();
         let nodes: BTreeSet<NodeId> = state.pools.values().map(|pool| pool.node).collect();
@@ -249,7 +249,7 @@ impl Storage for Api {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     /// Deletes a volume that nobody uses.
     pub(crate) async fn delete_unused(&self, name: &str, request: DeleteVolume) -> Result<VolumeView, ApiError> {
         let (state, down) = (self.state().await, self.down().await);

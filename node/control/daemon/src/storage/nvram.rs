@@ -6,12 +6,12 @@ use pollux_state::{
     ClusterState, Command, Outcome,
     id::{PoolId, ReplicaId, VolumeId},
     validation::check_name,
-    vm::{Disk, DiskRole, VmSpec},
+    vm::{AttachedDisk, DiskRole, VmSpec},
     volume::Volume,
 };
 
 use super::discard_volumes;
-use crate::api_helpers::{Api, DownNodes, dry_run_commands};
+use crate::api_helpers::{DaemonApiService, DownNodes, dry_run_commands};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
 const NVRAM_VOLUME_BYTES: u64 = 1 << 20;
@@ -101,9 +101,9 @@ impl NvramVolume {
     }
 
     /// The volume as a VM's disk, if it exists in `state`.
-    pub(crate) fn disk_in(&self, state: &ClusterState) -> Option<Disk> {
+    pub(crate) fn disk_in(&self, state: &ClusterState) -> Option<AttachedDisk> {
         let volume = state.volumes.values().find(|volume| volume.name == self.name)?;
-        Some(Disk { volume: volume.id, role: self.kind.role })
+        Some(AttachedDisk { volume: volume.id, role: self.kind.role })
     }
 
     /// The command that creates it.
@@ -130,12 +130,12 @@ pub(crate) fn check_nvram_options(
     Ok(())
 }
 
-impl Api {
+impl DaemonApiService {
     /// Creates the volumes, then proposes the `command` that gives them to the VM. If a step is refused, they are deleted again.
     pub(crate) async fn propose_with_nvram(
         &self,
         nvram: &[NvramVolume],
-        command: impl FnOnce(Vec<Disk>) -> Command + Send,
+        command: impl FnOnce(Vec<AttachedDisk>) -> Command + Send,
     ) -> Result<(), ApiError> {
         let mut created = Vec::new();
         let proposed = async {
@@ -160,7 +160,7 @@ impl Api {
         &self,
         state: &ClusterState,
         nvram: &[NvramVolume],
-        command: impl FnOnce(Vec<Disk>) -> Command,
+        command: impl FnOnce(Vec<AttachedDisk>) -> Command,
     ) -> Result<ClusterState, ApiError> {
         if nvram.is_empty() {
             return dry_run_commands(&self.0, state, [&command(Vec::new())]);
@@ -170,7 +170,7 @@ impl Api {
         dry_run_commands(&self.0, &state, [&command(disks)])
     }
 
-    async fn create_nvram(&self, nvram: &NvramVolume) -> Result<Disk, ApiError> {
+    async fn create_nvram(&self, nvram: &NvramVolume) -> Result<AttachedDisk, ApiError> {
         let (name, NvramKind { role, option, .. }) = (&nvram.name, nvram.kind);
         let created = self.propose(nvram.create()).await.map_err(|error| {
             // It may be unknown if the volume was created.
@@ -183,7 +183,7 @@ impl Api {
         let (_, Outcome::VolumeCreated(volume)) = created else {
             return Err(ApiError::internal("unexpected outcome of creating a volume"));
         };
-        Ok(Disk { volume, role })
+        Ok(AttachedDisk { volume, role })
     }
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn with_nvram(spec: &VmSpec, nvram: &[NvramVolume]) -> VmSpec {
     let mut spec = spec.clone();
     // The checks do not depend on the ids.
     let ids = (0..=u64::MAX).rev().map(VolumeId);
-    spec.disks.extend(nvram.iter().zip(ids).map(|(nvram, volume)| Disk { volume, role: nvram.kind.role }));
+    spec.disks.extend(nvram.iter().zip(ids).map(|(nvram, volume)| AttachedDisk { volume, role: nvram.kind.role }));
     spec
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     api_helpers::{READ_MS_MAX, propose, refusal_error, starting_error},
-    daemon::Daemon,
+    daemon::DaemonContext,
     name_lookup::find_host,
     peers::{rpc::ask, rpc_client},
 };
@@ -31,7 +31,7 @@ const SAFE_FILE_BYTES: u64 = 1 << 40;
 /// Refuses a volume of `size` bytes in `pools` if the file system of one does not support files of that size. Otherwise
 /// the replica there could not be created, or could not follow when the volume grows. Nobody could then use the volume,
 /// because it does not shrink again.
-pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
+pub(super) async fn check_size(daemon: &DaemonContext, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
     if size <= SAFE_FILE_BYTES {
         return Ok(());
     }
@@ -51,13 +51,13 @@ pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> 
 }
 
 /// The space and the replicas of the pools on these nodes, as far as they answer.
-pub(crate) async fn usage_on(daemon: &Daemon, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
+pub(crate) async fn usage_on(daemon: &DaemonContext, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
     let queries = nodes.iter().map(|node| rpc_client::query(daemon, *node, ask::Pools));
     futures::future::join_all(queries).await.into_iter().flatten().flatten().collect()
 }
 
 /// The space and the replicas of this node's pools.
-pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
+pub(crate) async fn local_usage(daemon: &DaemonContext) -> Vec<PoolUsage> {
     let Some(volumes) = daemon.volumes() else { return Vec::new() };
     volumes.usage().await
 }
@@ -65,7 +65,7 @@ pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
 /// the pool, and the index of the log entry that added it.
 pub(crate) async fn add_local_pool(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     op: OpId,
     name: String,
     path: String,

@@ -12,7 +12,7 @@ use super::{SpaceByPool, views};
 use crate::api_helpers::DownNodes;
 
 /// Why a replica is not usable.
-enum ReplicaFault {
+enum ReplicaUnusableReason {
     /// Its node cannot use it, for this reason.
     Failed(String),
     /// Its node, of this name, is down.
@@ -27,7 +27,7 @@ enum ReplicaFault {
 pub(crate) fn volume_problems(state: &ClusterState, down: &DownNodes, space: &SpaceByPool) -> Vec<Problem> {
     let waits = |volume: &Volume| {
         let faults = faults(state, volume, down, space);
-        !faults.is_empty() && faults.iter().all(|(_, fault)| matches!(fault, ReplicaFault::Down(_)))
+        !faults.is_empty() && faults.iter().all(|(_, fault)| matches!(fault, ReplicaUnusableReason::Down(_)))
     };
     let volumes = state.volumes.values().filter(|volume| interrupted_import(state, volume).is_some() || !waits(volume));
     volumes.filter_map(|volume| volume_problem(state, volume, down, space)).collect()
@@ -56,12 +56,14 @@ pub(crate) fn volume_problem(
         let behind = volume.replicas.iter().filter(|(id, replica)| {
             !volume.set.contains(id)
                 && !replica.filling
-                && matches!(fault(state, volume, **id, down), Some(ReplicaFault::Behind))
+                && matches!(fault(state, volume, **id, down), Some(ReplicaUnusableReason::Behind))
         });
         let left = |id: ReplicaId| views::left_sync_at(state, volume, state.node_of_replica(volume, id));
         let older = behind.max_by_key(|(id, _)| left(**id)).map(|(_, replica)| state.pool_location(replica.pool));
         if let Some(older) = older {
-            let lost = faults.iter().find(|(_, fault)| !matches!(fault, ReplicaFault::Behind | ReplicaFault::Full));
+            let lost = faults
+                .iter()
+                .find(|(_, fault)| !matches!(fault, ReplicaUnusableReason::Behind | ReplicaUnusableReason::Full));
             todo = format!(
                 "{}; if that is permanently lost, there is an older copy in {older}: `pollux volume accept {name} \
                  --from {older} --operator YOU`",
@@ -75,12 +77,17 @@ pub(crate) fn volume_problem(
 }
 
 /// The unusable replicas, by pool.
-fn faults(state: &ClusterState, volume: &Volume, down: &DownNodes, space: &SpaceByPool) -> Vec<(String, ReplicaFault)> {
+fn faults(
+    state: &ClusterState,
+    volume: &Volume,
+    down: &DownNodes,
+    space: &SpaceByPool,
+) -> Vec<(String, ReplicaUnusableReason)> {
     let faulty = volume.replicas.iter().filter_map(|(id, replica)| {
         let fault = fault(state, volume, *id, down)?;
-        let is_full =
-            matches!(fault, ReplicaFault::Behind) && space.get(&replica.pool).is_some_and(PoolCapacity::is_full);
-        Some((state.pool_location(replica.pool), if is_full { ReplicaFault::Full } else { fault }))
+        let is_full = matches!(fault, ReplicaUnusableReason::Behind)
+            && space.get(&replica.pool).is_some_and(PoolCapacity::is_full);
+        Some((state.pool_location(replica.pool), if is_full { ReplicaUnusableReason::Full } else { fault }))
     });
     faulty.collect()
 }
@@ -98,22 +105,22 @@ fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> 
     Some(Problem::new(ProblemCode::VolumeIncomplete, what, todo).volumes([name]))
 }
 
-fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes) -> Option<ReplicaFault> {
+fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes) -> Option<ReplicaUnusableReason> {
     let replica = volume.replicas.get(&id)?;
     // The incomplete target of a storage migration is not a fault.
     let is_target = volume.moving.is_some_and(|moving| moving.to == id);
     if let Some(reason) = &replica.failed {
-        return Some(ReplicaFault::Failed(state.resolve_ids(reason)));
+        return Some(ReplicaUnusableReason::Failed(state.resolve_ids(reason)));
     }
     let node = state.node_of_replica(volume, id)?;
     if down.contains(&node) {
-        return Some(ReplicaFault::Down(state.name_of(node).unwrap_or_default().to_owned()));
+        return Some(ReplicaUnusableReason::Down(state.name_of(node).unwrap_or_default().to_owned()));
     }
     // A replica that does not exist yet will be made in a moment.
-    (replica.made && !is_target && !volume.set.contains(&id)).then_some(ReplicaFault::Behind)
+    (replica.made && !is_target && !volume.set.contains(&id)).then_some(ReplicaUnusableReason::Behind)
 }
 
-impl ReplicaFault {
+impl ReplicaUnusableReason {
     fn describe(&self, place: &str) -> String {
         match self {
             Self::Failed(reason) => format!("the one in {place} cannot be used ({reason})"),

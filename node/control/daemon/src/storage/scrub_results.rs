@@ -11,14 +11,14 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{Api, DownNodes},
+    api_helpers::{DaemonApiService, DownNodes},
     peers::{rpc::ask, rpc_client},
 };
 
 /// The newest result for each volume.
 pub(crate) type LatestComparisons = BTreeMap<VolumeId, ReplicaComparisonSummary>;
 
-impl Api {
+impl DaemonApiService {
     /// Asks every node that is not down.
     pub(crate) async fn comparisons(&self, state: &ClusterState, down: &DownNodes) -> LatestComparisons {
         if state.volumes.values().all(|volume| volume.replicas.len() < 2) {

@@ -7,7 +7,7 @@
 //! ```
 
 use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
-use pollux_http::Backend as _;
+use pollux_http::ApiBackend as _;
 use pollux_pools::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 use pollux_state::{
     ClusterState,
@@ -18,13 +18,13 @@ use pollux_volume::{ReplicaComparison, ReplicaMismatch};
 
 use super::find_volume;
 use crate::{
-    api_helpers::{Api, reject_on_witness, starting_error},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, reject_on_witness, starting_error},
+    daemon::DaemonContext,
     name_lookup::find_node,
     peers::{rpc::ask, rpc_client},
 };
 
-impl Api {
+impl DaemonApiService {
     /// Compares the replicas of a volume on the node that writes to it, or else on this node.
     pub(super) async fn verify(&self, name: &str, repair: bool) -> Result<VerificationView, ApiError> {
         let state = self.state().await;
@@ -67,7 +67,7 @@ impl Api {
 
 /// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
 pub(crate) fn start_local_verification(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     op: OpId,
     id: VolumeId,
     repair: bool,
@@ -101,7 +101,7 @@ pub(crate) fn start_local_verification(
     Ok(view)
 }
 
-fn initial_view(state: &ClusterState, it: &Volume, op: OpId, daemon: &Daemon, repair: bool) -> VerificationView {
+fn initial_view(state: &ClusterState, it: &Volume, op: OpId, daemon: &DaemonContext, repair: bool) -> VerificationView {
     let replica = |id: &ReplicaId| VerifiedReplica {
         id: id.0,
         place: state.replica_location(it, *id),

@@ -15,7 +15,7 @@ use pollux_state::{
 
 use crate::{
     api_helpers::DownNodes,
-    peers::rpc::{LiveReplicaStatus, LiveVolume},
+    peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 
 /// Shows a pool. `report`: the report of its node; `None`: there is none.
@@ -55,7 +55,12 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
 }
 
 /// Shows a volume. `live`: the report of the node that uses it; `None`: no node uses it, or the node does not answer.
-pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &DownNodes, live: Option<&LiveVolume>) -> VolumeView {
+pub(super) fn volume(
+    state: &ClusterState,
+    volume: &Volume,
+    down: &DownNodes,
+    live: Option<&LiveVolumeStatus>,
+) -> VolumeView {
     let replicas: Vec<ReplicaView> =
         volume.replicas.iter().map(|(id, it)| replica(state, volume, *id, it, down, live)).collect();
     let user = volume.user.and_then(|vm| state.vms.get(&vm));
@@ -110,7 +115,7 @@ fn replica(
     id: ReplicaId,
     replica: &Replica,
     down: &DownNodes,
-    live: Option<&LiveVolume>,
+    live: Option<&LiveVolumeStatus>,
 ) -> ReplicaView {
     let node = state.node_of_replica(volume, id);
     let name = node.and_then(|node| state.name_of(node)).unwrap_or_default().to_owned();

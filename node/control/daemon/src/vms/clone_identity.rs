@@ -14,7 +14,7 @@ use pollux_pools::{NodeStorage, VolumeHoldError};
 use pollux_state::{
     ClusterState, UnixMs,
     id::{MacAddr, VolumeId},
-    vm::{StopCause, VmOwnershipPhase, VmSpec},
+    vm::{VmOwnershipPhase, VmSpec, VmStopCause},
     volume::{Volume, VolumeHoldPurpose},
 };
 use serde_json::{Map, Value, json};
@@ -164,13 +164,13 @@ pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, snaps
         taken.generation.0 <= UNUSED_GENERATION + earlier * GENERATIONS_PER_SNAPSHOT
     };
     let mut for_cloud_init = snapshots.iter().filter(|part| part.size == DISK_BYTES as u64);
-    matches!(phase, VmOwnershipPhase::Stopped { cause: StopCause::New }) && for_cloud_init.all(is_unused)
+    matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::New }) && for_cloud_init.all(is_unused)
 }
 
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;
-    use pollux_state::{id::Generation, volume::Snapshot};
+    use pollux_state::{id::Generation, volume::VolumeSnapshot};
 
     use super::*;
 
@@ -247,10 +247,11 @@ mod tests {
     fn seed_is_unused_only_if_never_booted() {
         let snapshot = |id, generation| {
             let of = VolumeId(1);
-            let taken = Snapshot { of, label: "x".into(), whole: true, generation: Generation(generation), moment: 0 };
+            let taken =
+                VolumeSnapshot { of, label: "x".into(), whole: true, generation: Generation(generation), moment: 0 };
             Volume { id: VolumeId(id), size: DISK_BYTES as u64, snapshot: Some(taken), ..volume(&[1], &[1]) }
         };
-        let new = VmOwnershipPhase::Stopped { cause: StopCause::New };
+        let new = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
         let state = |snapshots: &[&Volume]| {
             let volumes = snapshots.iter().map(|it| (it.id, (*it).clone())).collect();
             ClusterState { volumes, ..ClusterState::default() }
@@ -263,7 +264,7 @@ mod tests {
         assert!(never_booted(&state(&[&first, &second]), &new, &[&second]));
         assert!(!never_booted(&state(&[&second]), &new, &[&second]), "the extra generations are unexplained");
 
-        let off = VmOwnershipPhase::Stopped { cause: StopCause::GuestPowerOff };
+        let off = VmOwnershipPhase::Stopped { cause: VmStopCause::GuestPowerOff };
         assert!(!never_booted(&state(&[&first]), &off, &[&first]), "it ran since, or before");
         // An earlier VM got it, started, stopped and lost it.
         let used = snapshot(2, 8);

@@ -36,7 +36,7 @@ use tokio_util::codec::FramedWrite;
 
 use crate::{
     api_helpers::{reject_on_witness, starting_error},
-    daemon::Daemon,
+    daemon::DaemonContext,
 };
 
 /// Bytes buffered between the task that serves a console and the one that speaks to the client.
@@ -63,7 +63,7 @@ pub(crate) struct ConsoleRequest {
 
 /// Attaches to the console of a VM, on any node.
 pub(crate) async fn open(
-    daemon: &Arc<Daemon>,
+    daemon: &Arc<DaemonContext>,
     state: &ClusterState,
     vm: &Vm,
     start: ConsoleStartPosition,
@@ -98,7 +98,7 @@ pub(crate) async fn open(
 }
 
 /// Serves a console that another daemon asks for.
-pub(crate) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
+pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: RecvStream, send: SendStream) {
     match cbor_record::decode::<ConsoleRequest>(header, EncodedSizeLimit::Control) {
         Ok(request) => serve(daemon, request, recv, send).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a console"),
@@ -111,12 +111,12 @@ fn console_node(vm: &Vm) -> pollux_state::id::NodeId {
 }
 
 async fn serve(
-    daemon: Arc<Daemon>,
+    daemon: Arc<DaemonContext>,
     request: ConsoleRequest,
     input: impl AsyncRead + Unpin + Send,
     output: impl AsyncWrite + Unpin + Send,
 ) {
-    let mut output = FrameWriter { frames: FramedWrite::new(output, console::codec()) };
+    let mut output = ConsoleFrameWriter { frames: FramedWrite::new(output, console::codec()) };
     let ended = match daemon.vms().and_then(|vms| vms.console(request.vm)) {
         Some(port) => ConsoleSession::new(&daemon, request, port).serve(input, &mut output).await,
         None => Err(ConsoleClosed::reattach("the VM is not on this node")),
@@ -147,11 +147,11 @@ impl ConsoleClosed {
     }
 }
 
-struct FrameWriter<W> {
+struct ConsoleFrameWriter<W> {
     frames: FramedWrite<W, tokio_util::codec::LengthDelimitedCodec>,
 }
 
-impl<W: AsyncWrite + Unpin> FrameWriter<W> {
+impl<W: AsyncWrite + Unpin> ConsoleFrameWriter<W> {
     async fn send_event(&mut self, event: ConsoleEvent) -> Result<(), ConsoleClosed> {
         self.send(&ConsoleFrame::Event(event)).await
     }
@@ -164,7 +164,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
 }
 
 struct ConsoleSession<'a> {
-    daemon: &'a Daemon,
+    daemon: &'a DaemonContext,
     vm: VmId,
     port: ConsoleHandle,
     /// Position of the next byte to send.
@@ -179,7 +179,7 @@ struct ConsoleSession<'a> {
 }
 
 impl<'a> ConsoleSession<'a> {
-    fn new(daemon: &'a Daemon, ConsoleRequest { vm, start }: ConsoleRequest, port: ConsoleHandle) -> Self {
+    fn new(daemon: &'a DaemonContext, ConsoleRequest { vm, start }: ConsoleRequest, port: ConsoleHandle) -> Self {
         let next = match start {
             ConsoleStartPosition::At(offset) => offset,
             ConsoleStartPosition::Last(bytes) => port.log().end().saturating_sub(bytes),
@@ -190,7 +190,7 @@ impl<'a> ConsoleSession<'a> {
     async fn serve(
         mut self,
         mut input: impl AsyncRead + Unpin,
-        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
     ) -> Result<Infallible, ConsoleClosed> {
         let Some(_attached) = self.port.attach() else {
             return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
@@ -232,7 +232,10 @@ impl<'a> ConsoleSession<'a> {
     }
 
     /// Sends the guest's new output.
-    async fn send_output(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
+    async fn send_output(
+        &mut self,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<(), ConsoleClosed> {
         let log = self.port.log().since(self.next);
         let mut at = log.start;
         for bytes in log.bytes.chunks(OUTPUT_BYTES_MAX) {
@@ -254,7 +257,10 @@ impl<'a> ConsoleSession<'a> {
     }
 
     /// Passes input to the guest, as much as it accepts.
-    async fn forward_input(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
+    async fn forward_input(
+        &mut self,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<(), ConsoleClosed> {
         if self.pending_input.is_empty() {
             return Ok(());
         }
@@ -283,7 +289,7 @@ impl<'a> ConsoleSession<'a> {
     async fn input_blocked(
         &mut self,
         why: &'static str,
-        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
     ) -> Result<(), ConsoleClosed> {
         if self.input_blocked.replace(why) == Some(why) {
             return Ok(());

@@ -7,12 +7,12 @@ use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::HOTPLUG_SINCE,
     id::NodeId,
-    placement::{Scheduler, VmToPlace},
-    vm::{AffinityRules, DesiredState, Disk, VmSpec},
+    placement::{VmScheduler, VmToPlace},
+    vm::{AffinityRules, AttachedDisk, DesiredVmState, VmSpec},
 };
 
 use crate::{
-    api_helpers::{Api, DownNodes, check_host_paths, down_nodes, refusal_error},
+    api_helpers::{DaemonApiService, DownNodes, check_host_paths, down_nodes, refusal_error},
     name_lookup::{find_schedulable_host, find_vm},
     peers::{rpc::ask, rpc_client},
     storage::{
@@ -36,7 +36,7 @@ pub(crate) struct ValidatedNewVm {
     /// The volumes that have to be created for its firmware and its TPM.
     pub(crate) nvram: Vec<NvramVolume>,
     home: NodeId,
-    desired: DesiredState,
+    desired: DesiredVmState,
     affinity: PlaceVm,
     protection: pollux_api::Protection,
     /// The cluster state with the new VM.
@@ -46,11 +46,11 @@ pub(crate) struct ValidatedNewVm {
 impl ValidatedNewVm {
     /// The complete spec, if the VM should start now.
     fn spec_if_starting(&self) -> Option<VmSpec> {
-        (self.desired == DesiredState::Running).then(|| with_nvram(&self.spec, &self.nvram))
+        (self.desired == DesiredVmState::Running).then(|| with_nvram(&self.spec, &self.nvram))
     }
 }
 
-impl Api {
+impl DaemonApiService {
     /// Validates a request for a new VM against the cluster state.
     pub(crate) async fn validate_new_vm(
         &self,
@@ -68,7 +68,7 @@ impl Api {
         let affinity = request.placement.clone();
         let placement = scheduling::placement(state, affinity.clone())?;
         placement.check().map_err(|refusal| refusal_error(&refusal))?;
-        let desired = if request.start { DesiredState::Running } else { DesiredState::Stopped { force: false } };
+        let desired = if request.start { DesiredVmState::Running } else { DesiredVmState::Stopped { force: false } };
         let (name, protection) = (request.name.clone(), request.protection);
         let down = down_nodes(self.health().await.as_ref());
         let (uefi, tpm) = (request.firmware() == Firmware::Uefi, request.has_tpm());
@@ -165,7 +165,7 @@ impl Api {
         let local = self.0.identity.node();
         let home = scheduling::initial_home(state, down.clone(), guest, local)?;
         if self.is_isolated(home, guest.spec).await {
-            for other in Scheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
+            for other in VmScheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
                 if !self.is_isolated(other, guest.spec).await && self.start_blocker(other, guest.spec).await.is_none() {
                     return Ok(other);
                 }
@@ -181,11 +181,12 @@ impl Api {
     }
 
     fn build_spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
-        let disks = request.volumes.iter().map(|name| Ok(Disk::data(find_volume(state, name)?.id)));
-        let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(find_volume(state, name)?.id)));
-        let tpm = request.tpm_state.iter().map(|name| Ok(Disk::tpm(find_volume(state, name)?.id)));
+        let disks = request.volumes.iter().map(|name| Ok(AttachedDisk::data(find_volume(state, name)?.id)));
+        let firmware =
+            request.firmware_vars.iter().map(|name| Ok(AttachedDisk::firmware(find_volume(state, name)?.id)));
+        let tpm = request.tpm_state.iter().map(|name| Ok(AttachedDisk::tpm(find_volume(state, name)?.id)));
         let drives = request.discs.iter().zip(0..=u8::MAX);
-        let isos = drives.map(|(name, drive)| Ok(Disk::iso(find_volume(state, name)?.id, drive)));
+        let isos = drives.map(|(name, drive)| Ok(AttachedDisk::iso(find_volume(state, name)?.id, drive)));
         let nics = request.nics.iter().map(|nic| self.build_nic(nic.clone(), None)).collect::<Result<_, _>>()?;
         let disks = disks.chain(firmware).chain(tpm).chain(isos).collect::<Result<_, ApiError>>()?;
         let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine.clone(), request.cpu.clone());

@@ -7,12 +7,12 @@ use pollux_state::{ClusterState, Refusal, feature_level::REVISIONS_SINCE, limits
 use serde_json::json;
 
 use crate::{
-    api_helpers::{Api, dry_run_commands, refusal_error},
+    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     name_lookup::find_vm,
     vms::spec_conversions::spec_to_api,
 };
 
-impl Api {
+impl DaemonApiService {
     pub(crate) async fn apply_definition(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;

@@ -7,12 +7,12 @@ use pollux_http::caller::with_caller;
 use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
 
 use crate::{
-    api_helpers::{Api, dry_run_commands},
+    api_helpers::{DaemonApiService, dry_run_commands},
     name_lookup::find_vm,
     storage,
 };
 
-impl Api {
+impl DaemonApiService {
     pub(crate) async fn delete(&self, name: &str, request: DeleteVm) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;

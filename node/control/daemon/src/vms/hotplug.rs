@@ -15,8 +15,8 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{Api, dry_run_commands, propose, starting_error, wait_applied},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, dry_run_commands, propose, starting_error, wait_applied},
+    daemon::DaemonContext,
     peers::{
         rpc::{HotplugAction, ask},
         rpc_client,
@@ -28,7 +28,7 @@ const READ_TIMEOUT_MS: u64 = 1_000;
 /// Maximum number of lockstep pairs with which committing an unplug is attempted.
 const PAIRS_MAX: u32 = 3;
 
-impl Api {
+impl DaemonApiService {
     /// Adds a device to a VM, or removes one.
     pub(crate) async fn change_device(
         &self,
@@ -54,7 +54,7 @@ pub(crate) fn uses_hotplug(state: &ClusterState, vm: &Vm) -> bool {
 
 /// Adds or removes a device of a local VM. Returns the log index of the change.
 pub(crate) async fn hotplug_local(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     vm: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
@@ -75,7 +75,7 @@ pub(crate) async fn hotplug_local(
     changed.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
-async fn plug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
+async fn plug(daemon: &DaemonContext, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting_error)?;
     if let HotpluggableDevice::Nic(nic) = &device {
         let state = daemon.applied();
@@ -111,7 +111,7 @@ async fn plug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u
 /// Rejects a NIC that either node of a pair cannot create: the secondary would find out only after discarding its
 /// standby. Without a pair, this prevents a NIC whose VLANs do not leave the owner's host.
 pub(crate) async fn check_nic_on_hosts(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     state: &ClusterState,
     vm: &Vm,
     nic: &Nic,
@@ -137,7 +137,12 @@ pub(crate) async fn check_nic_on_hosts(
     Ok(())
 }
 
-async fn unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice, action: HotplugAction) -> Result<u64, ApiError> {
+async fn unplug(
+    daemon: &DaemonContext,
+    id: VmId,
+    device: HotpluggableDevice,
+    action: HotplugAction,
+) -> Result<u64, ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
     // Do not unplug anything whose removal would then be rejected.
@@ -161,7 +166,7 @@ async fn unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice, action: H
 
 /// Has the guest release a device, and commits the removal.
 async fn release_device(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     id: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
@@ -182,7 +187,7 @@ async fn release_device(
 }
 
 /// Commits a device's removal once the secondary's standby has dropped it too (safety rule 27).
-async fn commit_unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
+async fn commit_unplug(daemon: &DaemonContext, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting_error)?;
     let mut attempts = 1..PAIRS_MAX;
     loop {
@@ -210,7 +215,7 @@ async fn commit_unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) ->
 }
 
 /// True if the VM has stayed on this node, and its pair has changed, or does so in a moment.
-async fn pair_changed(daemon: &Daemon, before: &Vm) -> bool {
+async fn pair_changed(daemon: &DaemonContext, before: &Vm) -> bool {
     let mut applied = daemon.consensus.watch();
     let changed =
         applied.wait_for(|view| view.state.vms.get(&before.id).is_none_or(|vm| vm.generation != before.generation));
@@ -220,7 +225,7 @@ async fn pair_changed(daemon: &Daemon, before: &Vm) -> bool {
 }
 
 /// Waits until the VM is not migrating. Returns whether it was, and its owner.
-async fn wait_for_migration(daemon: &Daemon, id: VmId) -> (bool, Option<NodeId>) {
+async fn wait_for_migration(daemon: &DaemonContext, id: VmId) -> (bool, Option<NodeId>) {
     // This node may not know of the migration yet. Without a quorum, local state has to do.
     let _ = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
     let mut applied = daemon.consensus.watch();
@@ -235,7 +240,7 @@ async fn wait_for_migration(daemon: &Daemon, id: VmId) -> (bool, Option<NodeId>)
 
 /// The same as [`unplug`], by the node that runs the VM now. Boxed, because that node may have to do the same.
 fn unplug_remote(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     owner: NodeId,
     vm: VmId,
     device: HotpluggableDevice,
@@ -245,18 +250,23 @@ fn unplug_remote(
 }
 
 /// Commits the addition or removal of a device.
-async fn commit_device(daemon: &Daemon, vm: VmId, device: HotpluggableDevice, add: bool) -> Result<u64, ApiError> {
+async fn commit_device(
+    daemon: &DaemonContext,
+    vm: VmId,
+    device: HotpluggableDevice,
+    add: bool,
+) -> Result<u64, ApiError> {
     let state = daemon.applied();
     commit(daemon, command(daemon, state.vms.get(&vm).ok_or_else(vm_deleted_error)?, device, add)).await
 }
 
-async fn commit(daemon: &Daemon, command: Command) -> Result<u64, ApiError> {
+async fn commit(daemon: &DaemonContext, command: Command) -> Result<u64, ApiError> {
     let (_, index) = propose(daemon, daemon.minter().next_id(), command).await?;
     wait_applied(daemon, index).await;
     Ok(index)
 }
 
-fn command(daemon: &Daemon, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
+fn command(daemon: &DaemonContext, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.incarnation);
     device_command(vm, own.unwrap_or_default(), device, add)
 }

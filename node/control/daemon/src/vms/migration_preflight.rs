@@ -11,15 +11,15 @@ use pollux_state::{
     id::NodeId,
     node::Node,
     operation::{MigrationOptions, VolumeMigratingWithVm},
-    placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, live_blockers},
-    vm::{DesiredState, Vm, VmOwnershipPhase, VmSpec},
+    placement::{PlacementBlocker, PlacementBlockerKind, VmScheduler, live_blockers},
+    vm::{DesiredVmState, Vm, VmOwnershipPhase, VmSpec},
 };
 use pollux_vm::convergence::{MigrationForecastSample, estimate_migration};
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    api_helpers::{Api, DownNodes, down_nodes},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, DownNodes, down_nodes},
+    daemon::DaemonContext,
     monitoring::problems::lost_host,
     peers::{rpc::ask, rpc_client},
     storage::{self, StorageMigrationOptions},
@@ -34,12 +34,12 @@ const TPM_MS: u64 = 15;
 /// Checks VMs against nodes, using one snapshot of cluster state and node health.
 #[derive(Clone, Copy)]
 pub(crate) struct MigrationPreflightChecker<'a> {
-    pub(crate) daemon: &'a Daemon,
+    pub(crate) daemon: &'a DaemonContext,
     pub(crate) state: &'a ClusterState,
     pub(crate) health: &'a NodeHealthMap,
 }
 
-impl Api {
+impl DaemonApiService {
     pub(crate) fn checker<'a>(
         &'a self,
         state: &'a ClusterState,
@@ -196,13 +196,13 @@ const TRANSIENT_BLOCKERS: &Remedies = &[
 ];
 
 /// Refuses a start on a node that can never run such a VM.
-pub(crate) async fn check_startable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+pub(crate) async fn check_startable(daemon: &DaemonContext, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
     missing_prerequisites(daemon, spec, on).await.map(drop)
 }
 
 /// Prerequisites for starting a VM that a node currently lacks. Rejects a VM that it can never run.
 pub(crate) async fn missing_prerequisites(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     spec: &VmSpec,
     on: NodeId,
 ) -> Result<Vec<Obstacle>, ApiError> {
@@ -212,14 +212,14 @@ pub(crate) async fn missing_prerequisites(
 }
 
 /// Refuses a new VM that is to start on a node that lacks something for it now.
-pub(crate) async fn check_creatable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+pub(crate) async fn check_creatable(daemon: &DaemonContext, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
     let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
     reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS, TRANSIENT_BLOCKERS])
 }
 
 /// Rejects a VM if any of the blockers `found` on the node is in a category listed in `count`.
 fn reject_if_blocked(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     spec: &VmSpec,
     on: NodeId,
     found: &[Obstacle],
@@ -255,13 +255,13 @@ pub(crate) fn scheduler_blockers(
     about: &[PlacementBlockerKind],
 ) -> Vec<Obstacle> {
     let applies = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
-    let blockers = Scheduler::new(state, down.clone()).blockers(vm.into(), to);
+    let blockers = VmScheduler::new(state, down.clone()).blockers(vm.into(), to);
     blockers.into_iter().filter(applies).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
 }
 
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
 /// `from`. A guest that is connected on neither is so by intent.
-async fn uplink_blockers(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
+async fn uplink_blockers(daemon: &DaemonContext, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
     let there = rpc_client::check_uplinks(daemon, to.id, spec).await.cut_off;
     if there.is_empty() {
         return Vec::new();
@@ -274,7 +274,7 @@ async fn uplink_blockers(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node)
 pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
     let what = match (&vm.display_phase(), state.queued_migration(vm.id)) {
         (_, Some(waiting)) => format!("operation {waiting} is waiting to migrate it"),
-        (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredState::Running => "it is starting".into(),
+        (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredVmState::Running => "it is starting".into(),
         (VmOwnershipPhase::Stopped { .. }, None) if vm.home == to.id => "it is there already, stopped".into(),
         (VmOwnershipPhase::Stopped { .. }, None) => return None,
         (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, None) => {
@@ -284,7 +284,7 @@ pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<
         (VmOwnershipPhase::Running { owner }, None) if !state.is_current(*owner) => {
             "its node's daemon has restarted, and has not started it yet".into()
         }
-        (VmOwnershipPhase::Running { .. }, None) if vm.desired != DesiredState::Running => "it is stopping".into(),
+        (VmOwnershipPhase::Running { .. }, None) if vm.desired != DesiredVmState::Running => "it is stopping".into(),
         (VmOwnershipPhase::Running { .. }, None) => return None,
     };
     Some(Obstacle::new("phase", what))

@@ -6,7 +6,7 @@ pub(crate) mod cpu_baseline;
 pub(crate) mod create_vm;
 pub(crate) mod definition;
 pub(crate) mod delete_vm;
-pub(crate) mod devices;
+pub(crate) mod device_resolution;
 pub(crate) mod explain_placement;
 pub(crate) mod failover_views;
 pub(crate) mod hotplug;

@@ -9,11 +9,11 @@ use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
     id::{Generation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
-    vm::{Disk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
+    vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
 use crate::{
-    api_helpers::{Api, check_host_paths, refusal_error},
+    api_helpers::{DaemonApiService, check_host_paths, refusal_error},
     monitoring::problems::lost_host,
     name_lookup::find_vm,
     peers::rpc::HotplugAction,
@@ -24,13 +24,13 @@ use crate::{
     vms::{
         cpu_baseline,
         definition::definition,
-        devices::{self, parse_mac},
+        device_resolution::{self, parse_mac},
         migration_preflight, scheduling,
         spec_conversions::{change_from_api, nic_view},
     },
 };
 
-impl Changes for Api {
+impl Changes for DaemonApiService {
     async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
@@ -70,14 +70,15 @@ impl Changes for Api {
     async fn remove_nic(&self, name: &str, mac: &str) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
-        self.change_device(vm, devices::find_nic(vm, mac)?, HotplugAction::Remove).await?;
+        self.change_device(vm, device_resolution::find_nic(vm, mac)?, HotplugAction::Remove).await?;
         self.vm_view_by_name(name).await
     }
 
     async fn insert_disc(&self, name: &str, request: InsertDisc) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
-        self.change_device(vm, devices::iso_to_insert(&state, vm, &request.volume)?, HotplugAction::Add).await?;
+        self.change_device(vm, device_resolution::iso_to_insert(&state, vm, &request.volume)?, HotplugAction::Add)
+            .await?;
         self.vm_view_by_name(name).await
     }
 
@@ -85,7 +86,7 @@ impl Changes for Api {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let action = if request.force { HotplugAction::ForceEject } else { HotplugAction::Remove };
-        self.change_device(vm, devices::find_iso(&state, vm, &request.volume)?, action).await?;
+        self.change_device(vm, device_resolution::find_iso(&state, vm, &request.volume)?, action).await?;
         self.vm_view_by_name(name).await
     }
 
@@ -130,20 +131,20 @@ impl Changes for Api {
 }
 
 /// A validated change of a VM.
-pub(crate) struct VmUpdate {
+pub(crate) struct ValidatedVmUpdate {
     vm: VmId,
     /// The VM's name afterwards.
     pub(crate) name: String,
     change: VmSpecChange,
     /// The VM's disks afterwards, without `new_nvram`.
-    disks: Vec<Disk>,
+    disks: Vec<AttachedDisk>,
     /// The firmware and TPM volumes to create first.
     new_nvram: Vec<NvramVolume>,
 }
 
-impl VmUpdate {
+impl ValidatedVmUpdate {
     /// The command for the change, once the firmware and TPM volumes have been `created`.
-    fn command(&self, created: Vec<Disk>) -> Command {
+    fn command(&self, created: Vec<AttachedDisk>) -> Command {
         let mut change = self.change.clone();
         if !created.is_empty() {
             change.disks = Some([self.disks.clone(), created].concat());
@@ -152,7 +153,7 @@ impl VmUpdate {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     /// Validates a change. A `conditional` one commits only if the VM's settings are still those in `state`.
     pub(crate) async fn check_update(
         &self,
@@ -160,7 +161,7 @@ impl Api {
         vm: &Vm,
         request: SetVm,
         conditional: bool,
-    ) -> Result<VmUpdate, ApiError> {
+    ) -> Result<ValidatedVmUpdate, ApiError> {
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
         let current = vm.next.as_deref().unwrap_or(&vm.spec);
         let (uefi, tpm) = (is_uefi(current, &request), has_tpm(current, &request));
@@ -181,15 +182,19 @@ impl Api {
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         self.check_restartable(vm, &full_spec).await?;
-        Ok(VmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })
+        Ok(ValidatedVmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })
     }
 
     /// The cluster state that the change would produce.
-    pub(crate) fn simulate_update(&self, state: &ClusterState, update: &VmUpdate) -> Result<ClusterState, ApiError> {
+    pub(crate) fn simulate_update(
+        &self,
+        state: &ClusterState,
+        update: &ValidatedVmUpdate,
+    ) -> Result<ClusterState, ApiError> {
         self.simulate_with(state, &update.new_nvram, |created| update.command(created))
     }
 
-    pub(crate) async fn commit_update(&self, update: &VmUpdate) -> Result<(), ApiError> {
+    pub(crate) async fn commit_update(&self, update: &ValidatedVmUpdate) -> Result<(), ApiError> {
         self.propose_with_nvram(&update.new_nvram, |created| update.command(created)).await?;
         if update.change.protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {
             self.wait_unpaired(update.vm).await;
@@ -260,16 +265,17 @@ fn has_tpm(current: &VmSpec, request: &SetVm) -> bool {
 }
 
 /// The VM's new volumes, except those yet to be created for its firmware and TPM; `None` if unchanged.
-fn disks(state: &ClusterState, current: &VmSpec, request: &SetVm) -> Result<Option<Vec<Disk>>, ApiError> {
+fn disks(state: &ClusterState, current: &VmSpec, request: &SetVm) -> Result<Option<Vec<AttachedDisk>>, ApiError> {
     let of = |role| current.disks.iter().filter(move |disk| disk.role == role).cloned();
-    let data: Vec<Disk> = match &request.volumes {
-        Some(names) => {
-            names.iter().map(|name| Ok(Disk::data(find_volume(state, name)?.id))).collect::<Result<_, ApiError>>()?
-        }
+    let data: Vec<AttachedDisk> = match &request.volumes {
+        Some(names) => names
+            .iter()
+            .map(|name| Ok(AttachedDisk::data(find_volume(state, name)?.id)))
+            .collect::<Result<_, ApiError>>()?,
         None => of(DiskRole::Data).collect(),
     };
     let nvram = |role, named: &Option<String>, stays: bool| match named {
-        Some(name) => find_volume(state, name).map(|volume| vec![Disk { volume: volume.id, role }]),
+        Some(name) => find_volume(state, name).map(|volume| vec![AttachedDisk { volume: volume.id, role }]),
         None => Ok(of(role).filter(|_| stays).collect()),
     };
     // The Secure Boot keys are firmware variables, so toggling it needs a new variable store.
@@ -279,6 +285,6 @@ fn disks(state: &ClusterState, current: &VmSpec, request: &SetVm) -> Result<Opti
     // Volumes added later follow the firmware's; that order is irrelevant.
     let parts = [(DiskRole::Data, &data), (DiskRole::Firmware, &firmware), (DiskRole::Tpm, &tpm)];
     let is_same = parts.into_iter().all(|(role, disks)| of(role).eq(disks.iter().cloned()));
-    let isos = current.isos().map(|(volume, drive)| Disk::iso(volume, drive)).collect();
+    let isos = current.isos().map(|(volume, drive)| AttachedDisk::iso(volume, drive)).collect();
     Ok((!is_same).then(|| [data, firmware, tpm, isos].concat()))
 }

@@ -10,7 +10,7 @@ use pollux_state::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    daemon::Daemon,
+    daemon::DaemonContext,
     peers::{rpc::ask, rpc_client},
 };
 
@@ -29,7 +29,7 @@ fn is_wanted(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
 }
 
 /// Frees retained memory that is no longer needed. Never returns.
-pub(crate) async fn sweep(daemon: &Daemon) {
+pub(crate) async fn sweep(daemon: &DaemonContext) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let (state, node) = (daemon.applied(), daemon.identity.node());
@@ -38,7 +38,7 @@ pub(crate) async fn sweep(daemon: &Daemon) {
 }
 
 /// `None` without retained memory of `vm`; otherwise whether its owner responds to this node.
-pub(crate) async fn local_status(daemon: &Daemon, vm: VmId) -> Option<bool> {
+pub(crate) async fn local_status(daemon: &DaemonContext, vm: VmId) -> Option<bool> {
     let owner = daemon.applied().vms.get(&vm)?.phase.owner().filter(|_| daemon.host.has_retained_memory(vm))?;
     let response = timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::Refused)).await;
     Some(matches!(response, Ok(Some(_))))

@@ -14,13 +14,13 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::{DrainSpec, Node},
     operation::VolumeMigratingWithVm,
-    placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, VmToPlace, by_priority, candidate_has_replicas},
+    placement::{PlacementBlocker, PlacementBlockerKind, VmScheduler, VmToPlace, by_priority, candidate_has_replicas},
     vm::{AffinityRules, Vm},
     volume::Volume,
 };
 
 use crate::{
-    api_helpers::{Api, down_nodes},
+    api_helpers::{DaemonApiService, down_nodes},
     name_list_format::format_names,
     name_lookup::{find_host, find_node, find_vm},
     nodes::dead_host_problems,
@@ -41,7 +41,7 @@ pub(crate) fn initial_home(
     guest: VmToPlace<'_>,
     preferred: NodeId,
 ) -> Result<NodeId, ApiError> {
-    let scheduler = Scheduler::new(state, down);
+    let scheduler = VmScheduler::new(state, down);
     let fits = state.nodes.get(&preferred).is_some_and(|node| scheduler.blockers(guest, node).is_empty());
     match if fits { Some(preferred) } else { scheduler.best_node(guest, None) } {
         Some(home) => Ok(home),
@@ -86,7 +86,7 @@ impl MigrationPreflightChecker<'_> {
     /// The node to which `vm` would migrate, or the blocker.
     pub(crate) async fn choose_target(
         self,
-        scheduler: &Scheduler<'_>,
+        scheduler: &VmScheduler<'_>,
         vm: &Vm,
         from: NodeId,
     ) -> Result<NodeId, ApiError> {
@@ -130,7 +130,7 @@ impl MigrationPreflightChecker<'_> {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     /// Checks that all VMs of a node except `without` could leave it now.
     async fn check_drainable(&self, name: &str, without: &[String]) -> Result<(), ApiError> {
         let plan = self.drain_plan(name).await?;
@@ -158,11 +158,11 @@ impl Api {
     }
 }
 
-impl Hosts for Api {
+impl Hosts for DaemonApiService {
     async fn drain_plan(&self, name: &str) -> Result<DrainPlan, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
         let node = find_node(&state, name)?;
-        let mut scheduler = Scheduler::new(&state, down_nodes(health.as_ref()));
+        let mut scheduler = VmScheduler::new(&state, down_nodes(health.as_ref()));
         let mut steps = Vec::new();
         let is_secondary = |vm: &&Vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id);
         let mut paired: Vec<&Vm> = state.vms.values().filter(is_secondary).collect();
@@ -238,7 +238,7 @@ impl Hosts for Api {
 
     async fn balance(&self, request: Balance) -> Result<BalanceView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
-        let steps = Scheduler::new(&state, down_nodes(health.as_ref())).balance(BALANCE_MAX);
+        let steps = VmScheduler::new(&state, down_nodes(health.as_ref())).balance(BALANCE_MAX);
         let (named, mut begin) = (|node| state.name_of(node).unwrap_or_default().to_owned(), request.begin as usize);
         let mut moves = Vec::new();
         for (at, step) in steps.into_iter().enumerate() {

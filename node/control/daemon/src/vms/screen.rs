@@ -21,12 +21,12 @@ use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use crate::{
     api_helpers::{reject_on_witness, starting_error},
-    daemon::Daemon,
+    daemon::DaemonContext,
 };
 use frames::{PIPE_BYTES, ScreenRequest};
 
 /// Attaches to the screen of a VM, on any node.
-pub(crate) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {
+pub(crate) fn open(daemon: &Arc<DaemonContext>, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {
     reject_on_witness(daemon, "open the screen of a VM")?;
     if !viewer::has_screen(vm) {
         let name = &vm.spec.name;
@@ -41,7 +41,7 @@ pub(crate) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, Api
 }
 
 /// Serves a screen that another daemon asks for.
-pub(crate) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
+pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: RecvStream, send: SendStream) {
     match cbor_record::decode::<ScreenRequest>(header, EncodedSizeLimit::Control) {
         Ok(ScreenRequest { vm }) => server::serve(daemon, vm, Box::new(tokio::io::join(recv, send))).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a screen"),

@@ -14,7 +14,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::Api,
+    api_helpers::DaemonApiService,
     name_lookup::find_vm,
     peers::{rpc::ask, rpc_client},
     storage,
@@ -57,7 +57,7 @@ pub(crate) async fn plan_replacement<'a>(
     None
 }
 
-impl Api {
+impl DaemonApiService {
     /// Starts copying `vm` to the best other node, to replace its secondary. Does nothing if that is already under way.
     pub(crate) async fn begin_successor(&self, state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
         if vm.successor.is_some_and(|successor| successor.of == PairRole::Secondary) {

@@ -16,7 +16,7 @@ use super::{
 
 /// Fault injection commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ChaosCommand {
+pub(crate) enum ChaosSubcommand {
     /// Inject a series of faults into a cluster, and report whether it survived.
     #[command(after_help = run::EXAMPLES)]
     Run(pollux_chaos::options::ChaosRunOptions),
@@ -145,16 +145,16 @@ impl From<FaultKindArg> for FaultKind {
 }
 
 /// Runs a subcommand.
-pub(crate) async fn run(context: &CliContext, verb: ChaosCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: ChaosSubcommand) -> Result<(), CliError> {
     let CliContext { client, format, .. } = context;
     let view = match verb {
-        ChaosCommand::Run(verb) => return Box::pin(run::run(context, verb)).await,
-        ChaosCommand::Allow(ChaosAllowArgs { time, operator, nodes, labels, faults, at_most }) => {
+        ChaosSubcommand::Run(verb) => return Box::pin(run::run(context, verb)).await,
+        ChaosSubcommand::Allow(ChaosAllowArgs { time, operator, nodes, labels, faults, at_most }) => {
             let faults = faults.into_iter().map(FaultKind::from).collect();
             let request = AllowFaults { for_s: time.as_secs(), operator, at_most, nodes, labels, faults };
             client.allow_faults(&request).await?
         }
-        ChaosCommand::Inject(ChaosInjectArgs { victim, fault, time, accept, dry_run }) => {
+        ChaosSubcommand::Inject(ChaosInjectArgs { victim, fault, time, accept, dry_run }) => {
             let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let request = if fault == FaultKindArg::KillVm {
                 InjectFault::kill_vm(victim)
@@ -170,10 +170,10 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosCommand) -> Result<(), 
             let injected = client.inject_fault(&request).await?;
             return show(*format, &injected, |fault| format!("{}\n", describe_fault(fault)));
         }
-        ChaosCommand::Abort { operator } => {
+        ChaosSubcommand::Abort { operator } => {
             client.abort_faults(&AbortFaults { operator: operator.unwrap_or_default() }).await?
         }
-        ChaosCommand::List => {
+        ChaosSubcommand::List => {
             return show(*format, &client.chaos().await?, |view| format!("{}\n{}", text(view), effects()));
         }
     };

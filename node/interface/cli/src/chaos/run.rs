@@ -12,7 +12,7 @@ use pollux_chaos::{
     },
     options::{ChaosRunOptions, ChaosRunSetupError},
     output::run_files,
-    scenario::schedule::FaultScript,
+    scenario::schedule::ScenarioPlayback,
 };
 use pollux_wire::rpc_error_codes::error_chain;
 use serde_json::json;
@@ -53,7 +53,7 @@ fn finish_run(
     out: &Path,
     options: &ChaosRunOptions,
     mut record: ChaosRunRecord,
-    script: Option<&FaultScript>,
+    script: Option<&ScenarioPlayback>,
 ) -> Result<(), CliError> {
     let judgement = judge(&record);
     let (verdict, reason) = (judgement.verdict.as_str(), judgement.reason(&record));

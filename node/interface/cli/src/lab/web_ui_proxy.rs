@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use parking_lot::Mutex;
 use pollux_api::{AddPool, AddUser, ErrorKind, KeyView, UserRole, WEB_PORT};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use pollux_lab::{Lab, LabDaemonState, LabName, LabNodeStatus};
 use rustix::fs::{FsWord, statfs};
 use serde::Serialize;
@@ -89,18 +89,18 @@ pub(super) async fn run(format: OutputFormat, verb: LabWebProxyArgs) -> Result<(
     }
 }
 
-fn lab_client(lab: &Lab) -> Result<Client, CliError> {
+fn lab_client(lab: &Lab) -> Result<ApiClient, CliError> {
     let socket = lab.running_node().map(|node| lab.host(&node)).transpose()?.and_then(|host| host.socket());
     let none = || {
         CliError::new(CliExit::Conflict, format!("no daemon of lab {} is running", lab.name()))
             .todo("start one: `pollux lab start n1`")
     };
-    socket.map(Client::new).ok_or_else(none)
+    socket.map(ApiClient::new).ok_or_else(none)
 }
 
 /// If the lab has no pools, adds one per node inside the lab's directory. Not on tmpfs, where installing an OS would
 /// exhaust memory.
-async fn add_pools(lab: &Lab, client: &Client) -> Result<(), CliError> {
+async fn add_pools(lab: &Lab, client: &ApiClient) -> Result<(), CliError> {
     if !client.pools().await?.is_empty() {
         return Ok(());
     }
@@ -127,7 +127,7 @@ fn is_running(node: &LabNodeStatus) -> bool {
 }
 
 /// A new key for the lab's admin.
-async fn create_key(client: &Client) -> Result<KeyView, CliError> {
+async fn create_key(client: &ApiClient) -> Result<KeyView, CliError> {
     match client.replace_key(USER).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
             Ok(client.add_user(&AddUser { name: USER.into(), role: UserRole::Admin }).await?)

@@ -8,7 +8,7 @@ use pollux_api::{ApiError, DrainNode, DrainPlan, ErrorCode, OperationResult};
 use crate::{
     CliContext,
     exit::CliError,
-    follow::{follow, report_result, success_text},
+    operation_progress::{follow, report_result, success_text},
     output::{OutputFormat, note, show, table},
     protection_loss::LockstepVmsBeforeCommand,
     suggest,

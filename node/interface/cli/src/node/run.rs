@@ -1,4 +1,4 @@
-//! Arguments of `pollux node run`, which the daemon's code implements ([`Daemon`](crate::Daemon)).
+//! Arguments of `pollux node run`, which the daemon's code implements ([`DaemonContext`](crate::DaemonContext)).
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 

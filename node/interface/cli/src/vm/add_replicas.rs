@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{AddReplica, ApiError, ErrorCode, VolumeView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use crate::{exit::CliError, output::note, pool_selection::most_free_pool};
 
 /// Adds a replica on another node to each single-node volume of a VM.
-pub(super) async fn add_missing(client: &Client, vm: &str) -> Result<(), CliError> {
+pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliError> {
     let (volumes, mut pools) = (client.volumes().await?, client.pools().await?);
     // Plan all of them first, since a partial result is useless.
     let mut plan = Vec::new();

@@ -49,7 +49,7 @@ pub(crate) struct VmPlacementArgs {
     #[command(flatten)]
     rules: AffinityArgs,
     #[command(flatten)]
-    options: crate::dry_run::VmChangeApplyOptions,
+    options: crate::dry_run::DryRunAndRevisionArgs,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: VmPlacementArgs) -> Result<(), CliError> {

@@ -7,7 +7,7 @@ use pollux_api::{
     ApiError, DeleteVolume, EjectDisc, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
     InsertDisc, PlanDevices, VmView, VolumeView, iso_volume_name,
 };
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use pollux_state::limits::{CDROM_DRIVES, REPLICAS_MAX};
 
 use crate::{
@@ -121,7 +121,7 @@ fn check_free_drive(vm: &VmView) -> Result<(), CliError> {
 
 /// The pools for a new ISO volume: the `named` ones, or those of the VM's first disk.
 async fn iso_pools(
-    client: &Client,
+    client: &ApiClient,
     vm: &VmView,
     volumes: &[VolumeView],
     named: &[String],
@@ -135,7 +135,7 @@ async fn iso_pools(
     Ok(replicas.filter(|replica| replica.in_sync).take(REPLICAS_MAX - 1).map(|replica| replica.place.clone()).collect())
 }
 
-async fn import(client: &Client, vm: &str, volume: &str, path: String, pools: Vec<String>) -> Result<(), CliError> {
+async fn import(client: &ApiClient, vm: &str, volume: &str, path: String, pools: Vec<String>) -> Result<(), CliError> {
     let path = upload_if_remote(client, path).await?;
     let (format, bytes_max) = (Some(ImageFormat::Iso), IMPORT_BYTES_MAX_DEFAULT);
     let request = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes: None, bytes_max };

@@ -16,7 +16,7 @@ use pollux_api::{
     ErrorKind,
     console::{ConsoleEvent, ConsoleFrame, ConsoleStartPosition},
 };
-use pollux_http::client::{Client, ConsoleConnection};
+use pollux_http::client::{ApiClient, ConsoleConnection};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
@@ -120,7 +120,7 @@ enum ConsoleSessionEvent {
 
 /// The user's end of the console.
 struct ConsoleSession<'a> {
-    client: &'a Client,
+    client: &'a ApiClient,
     name: &'a str,
     escape: DetachKey,
     linger: Duration,

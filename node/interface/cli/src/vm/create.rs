@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use pollux_api::{
     CreateNic, CreateVm, Firmware, PlaceVm, PlanVm, Priority, Protection, SetVm, VmView, Watchdog, size::memory_mib,
-    vm_file::VmFile,
+    vm_file::VmSpecFile,
 };
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     installer::IsoInstallPlan,
     nic_arg::{mtu, nic},
     protect::ProtectionKind,
-    spec, view, wait,
+    spec_file, view, wait,
 };
 use crate::{
     CliContext,
@@ -226,9 +226,9 @@ impl From<VmPriorityArg> for Priority {
 pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), CliError> {
     let (must_run, timeout, dry_run) = (verb.wait, verb.timeout, verb.dry_run);
     if context.client.is_remote() {
-        spec::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
+        spec_file::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
     }
-    let file = verb.file.as_deref().map(spec::load).transpose()?.unwrap_or_default();
+    let file = verb.file.as_deref().map(spec_file::load).transpose()?.unwrap_or_default();
     let here = std::env::current_dir()
         .map_err(|error| CliError::new(CliExit::Internal, format!("cannot find the current directory: {error}")))?;
     let name = verb.name.clone().or(file.name.clone()).unwrap_or_default();
@@ -301,12 +301,12 @@ async fn warn_of_blockers(context: &CliContext, vm: &VmView) {
 }
 
 /// Builds the request: flags override the file, which overrides the defaults. Paths in flags are relative to `here`.
-fn request(flags: CreateVmArgs, file: VmFile, here: &Path) -> Result<CreateVm, CliError> {
+fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateVm, CliError> {
     if flags.name.is_none() && file.name.is_none() {
         return Err(CliError::usage("the file gives the VM no name")
             .todo("add `name = \"...\"` to it, or put the name after `create`"));
     }
-    let path = |flag: Option<PathBuf>, what| flag.map(|path| spec::absolute(&here.join(path), what)).transpose();
+    let path = |flag: Option<PathBuf>, what| flag.map(|path| spec_file::absolute(&here.join(path), what)).transpose();
     let given_firmware = flags.firmware.map(Firmware::from).or(file.firmware);
     let vm = CreateVm::from(file).with_changes(SetVm {
         name: flags.name,
@@ -364,7 +364,7 @@ mod tests {
         let words = ["create", "web"].into_iter().chain(flags.split_whitespace());
         let matches = CreateVmArgs::augment_args(clap::Command::new("create")).get_matches_from(words);
         let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
-        request(flags, VmFile::parse(file).unwrap(), Path::new("/home/me"))
+        request(flags, VmSpecFile::parse(file).unwrap(), Path::new("/home/me"))
     }
 
     fn mtus(vm: &CreateVm) -> Vec<Option<u32>> {

@@ -1,6 +1,6 @@
 //! `pollux vm export`: a VM's definition, as a file for `pollux vm create --file`.
 
-use pollux_api::{CreateNic, CreateVm, Firmware, VmView, vm_file::VmFile};
+use pollux_api::{CreateNic, CreateVm, Firmware, VmView, vm_file::VmSpecFile};
 
 use crate::{
     CliContext,
@@ -24,7 +24,7 @@ pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError
         Err(error) if is_unsupported(&error) => legacy_definition(vm),
         Err(error) => return Err(error.into()),
     };
-    let file = VmFile { serials, ..VmFile::from(spec) };
+    let file = VmSpecFile { serials, ..VmSpecFile::from(spec) };
     let text = file.to_text().map_err(|error| CliError::new(CliExit::Internal, format!("VM {name}: {error}")))?;
     show(context.format, &file, |_| text)
 }
@@ -56,7 +56,7 @@ fn legacy_definition(vm: VmView) -> CreateVm {
         autostart: vm.autostart,
         protection: vm.protection,
         placement: vm.placement,
-        ..CreateVm::from(VmFile::default())
+        ..CreateVm::from(VmSpecFile::default())
     };
     current.with_changes(*vm.next.unwrap_or_default())
 }
@@ -72,9 +72,9 @@ mod tests {
         let next = SetVm { memory_mib: Some(4096), initrd: Some("/boot/\"odd\".img".into()), ..SetVm::default() };
         let placement = pollux_api::PlaceVm { labels: vec!["ssd".into()], ..pollux_api::PlaceVm::default() };
         let vm = VmView { next: Some(next.into()), placement, protection: pollux_api::Protection::Restart, ..web() };
-        let file = VmFile::from(legacy_definition(vm));
+        let file = VmSpecFile::from(legacy_definition(vm));
         let text = file.to_text().unwrap();
-        assert_eq!(VmFile::parse(&text).unwrap(), file, "{text}");
+        assert_eq!(VmSpecFile::parse(&text).unwrap(), file, "{text}");
         insta::assert_snapshot!(text, @r#"
         name = "web"
         memory = 4096

@@ -10,7 +10,7 @@ use pollux_api::{
     ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, TransferView, VmImage, VmView,
     size::size,
 };
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use super::{
     cloud_init_seed::{self, CloudInitSeed},
@@ -143,7 +143,11 @@ impl VmFromImagePlan {
 }
 
 /// Waits until a VM and its volumes are created.
-pub(super) async fn wait_for_creation(client: &Client, name: &str, transfer: TransferView) -> Result<VmView, CliError> {
+pub(super) async fn wait_for_creation(
+    client: &ApiClient,
+    name: &str,
+    transfer: TransferView,
+) -> Result<VmView, CliError> {
     let Some(error) = follow(client, transfer).await?.error else { return Ok(client.vm(name).await?) };
     // The VM may exist without its protection, or the outcome is unknown.
     if error.kind == ErrorKind::Unknown || client.vm(name).await.is_ok() {
@@ -153,7 +157,7 @@ pub(super) async fn wait_for_creation(client: &Client, name: &str, transfer: Tra
 }
 
 /// Suggests a name for the node or the pool that does not exist. The lists of names tell which of the two it is.
-pub(super) async fn suggest_name(client: &Client, vm: &CreateVm, pools: &[String], error: ApiError) -> CliError {
+pub(super) async fn suggest_name(client: &ApiClient, vm: &CreateVm, pools: &[String], error: ApiError) -> CliError {
     match &vm.node {
         Some(node) if error.kind == ErrorKind::NotFound && client.node(node).await.is_err() => {
             suggest::for_node(client, node, error).await

@@ -13,7 +13,7 @@ use crate::{
     CliContext,
     bandwidth_arg::{rate, rate_text},
     exit::{CliError, CliExit},
-    follow::{follow, report_result, short, summary},
+    operation_progress::{follow, report_result, short, summary},
     output::{bytes, format_ms, list, show, table},
 };
 

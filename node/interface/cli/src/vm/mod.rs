@@ -5,6 +5,7 @@ pub(crate) mod affinity;
 mod cdrom;
 mod cloud_init_seed;
 mod console;
+mod console_log;
 mod create;
 mod delete;
 mod export;
@@ -12,7 +13,6 @@ mod failover;
 mod from_image;
 mod installer;
 mod keys;
-mod log;
 mod login_check;
 mod migrate;
 mod migration_takeback;
@@ -23,7 +23,7 @@ mod release_from_lost_host;
 mod restore_disk_serials;
 mod screen;
 mod set;
-mod spec;
+mod spec_file;
 mod verify_lockstep;
 pub(super) mod view;
 pub(super) mod wait;
@@ -43,7 +43,7 @@ use super::{
 
 /// VM commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum VmCommand {
+pub(crate) enum VmSubcommand {
     /// Create a VM from flags or a TOML file, and start it.
     #[command(after_help = create::EXAMPLES)]
     Create(Box<create::CreateVmArgs>),
@@ -60,7 +60,7 @@ pub(crate) enum VmCommand {
     Set(Box<set::SetVmArgs>),
     /// Add or remove NICs.
     #[command(subcommand, arg_required_else_help = true)]
-    Nic(nic::NicCommand),
+    Nic(nic::NicSubcommand),
     /// Rename a VM, running or stopped.
     Rename(set::RenameVmArgs),
     /// Print the definition of a VM as a file for `vm create --file`.
@@ -157,34 +157,34 @@ pub(crate) struct StopVmArgs {
     timeout: Duration,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: VmCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), CliError> {
     match verb {
-        VmCommand::Create(create) => Box::pin(create::run(context, *create)).await,
-        VmCommand::Start(verb) => Box::pin(start(context, verb)).await,
-        VmCommand::Stop(verb) => Box::pin(stop(context, verb)).await,
-        VmCommand::Restart(verb) => Box::pin(set::restart(context, verb)).await,
-        VmCommand::Set(verb) => Box::pin(set::set(context, *verb)).await,
-        VmCommand::Nic(verb) => Box::pin(nic::run(context, verb)).await,
-        VmCommand::Rename(verb) => set::rename(context, verb).await,
-        VmCommand::Export { name } => export::run(context, &name).await,
-        VmCommand::List => context.show_read(&context.client.vms().await?, |vms| view::vm_table(vms, now_ms())),
-        VmCommand::Show { name } => {
+        VmSubcommand::Create(create) => Box::pin(create::run(context, *create)).await,
+        VmSubcommand::Start(verb) => Box::pin(start(context, verb)).await,
+        VmSubcommand::Stop(verb) => Box::pin(stop(context, verb)).await,
+        VmSubcommand::Restart(verb) => Box::pin(set::restart(context, verb)).await,
+        VmSubcommand::Set(verb) => Box::pin(set::set(context, *verb)).await,
+        VmSubcommand::Nic(verb) => Box::pin(nic::run(context, verb)).await,
+        VmSubcommand::Rename(verb) => set::rename(context, verb).await,
+        VmSubcommand::Export { name } => export::run(context, &name).await,
+        VmSubcommand::List => context.show_read(&context.client.vms().await?, |vms| view::vm_table(vms, now_ms())),
+        VmSubcommand::Show { name } => {
             context.show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms()))
         }
-        VmCommand::Log { name, follow } => log::run(context, &name, follow).await,
-        VmCommand::Why { name } => why::run(context, &name).await,
-        VmCommand::Console(verb) => console::run(context, &verb).await,
-        VmCommand::Screen(verb) => Box::pin(screen::run(context, verb)).await,
-        VmCommand::Insert(verb) => Box::pin(cdrom::insert(context, verb)).await,
-        VmCommand::Eject(verb) => Box::pin(cdrom::eject(context, verb)).await,
-        VmCommand::Migrate(verb) => migrate::run(context, verb).await,
-        VmCommand::Delete(verb) => Box::pin(delete::run(context, verb)).await,
-        VmCommand::Place(verb) => affinity::run(context, verb).await,
-        VmCommand::Protect(verb) => Box::pin(protect::run(context, verb)).await,
-        VmCommand::Failover(verb) => Box::pin(failover::run(context, verb)).await,
-        VmCommand::Verify(verb) => Box::pin(verify_lockstep::run(context, verb)).await,
-        VmCommand::Takeback(verb) => migration_takeback::run(context, verb).await,
-        VmCommand::Release(verb) => release_from_lost_host::run(context, verb).await,
+        VmSubcommand::Log { name, follow } => console_log::run(context, &name, follow).await,
+        VmSubcommand::Why { name } => why::run(context, &name).await,
+        VmSubcommand::Console(verb) => console::run(context, &verb).await,
+        VmSubcommand::Screen(verb) => Box::pin(screen::run(context, verb)).await,
+        VmSubcommand::Insert(verb) => Box::pin(cdrom::insert(context, verb)).await,
+        VmSubcommand::Eject(verb) => Box::pin(cdrom::eject(context, verb)).await,
+        VmSubcommand::Migrate(verb) => migrate::run(context, verb).await,
+        VmSubcommand::Delete(verb) => Box::pin(delete::run(context, verb)).await,
+        VmSubcommand::Place(verb) => affinity::run(context, verb).await,
+        VmSubcommand::Protect(verb) => Box::pin(protect::run(context, verb)).await,
+        VmSubcommand::Failover(verb) => Box::pin(failover::run(context, verb)).await,
+        VmSubcommand::Verify(verb) => Box::pin(verify_lockstep::run(context, verb)).await,
+        VmSubcommand::Takeback(verb) => migration_takeback::run(context, verb).await,
+        VmSubcommand::Release(verb) => release_from_lost_host::run(context, verb).await,
     }
 }
 

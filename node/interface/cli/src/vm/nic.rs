@@ -9,7 +9,7 @@ use crate::{CliContext, dry_run::preview_devices, exit::CliError, output::show, 
 
 /// NIC commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NicCommand {
+pub(crate) enum NicSubcommand {
     /// Add a NIC. It is hotplugged if the VM is running.
     Add(AddNicArgs),
     /// Remove a NIC. It is unplugged immediately if the VM is running.
@@ -42,10 +42,10 @@ pub(crate) struct RemoveNicArgs {
     dry_run: bool,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: NicCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: NicSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     let (name, changed, what) = match verb {
-        NicCommand::Add(AddNicArgs { vm, nic, dry_run }) => {
+        NicSubcommand::Add(AddNicArgs { vm, nic, dry_run }) => {
             if dry_run {
                 return preview_devices(context, &vm, PlanDevices { add_nic: Some(nic), ..Default::default() }).await;
             }
@@ -53,7 +53,7 @@ pub(crate) async fn run(context: &CliContext, verb: NicCommand) -> Result<(), Cl
             let changed = client.add_nic(&vm, &nic).await;
             (vm, changed, what)
         }
-        NicCommand::Remove(RemoveNicArgs { vm, nic, dry_run }) => {
+        NicSubcommand::Remove(RemoveNicArgs { vm, nic, dry_run }) => {
             let now = suggest::find_vm(client, &vm).await?;
             let mac = resolve_mac(&now, &nic)?;
             if dry_run {

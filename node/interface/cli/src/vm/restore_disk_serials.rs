@@ -1,13 +1,13 @@
 //! Gives restored volumes the serial numbers from their VM's file, so that the guest finds its disks under the same names.
 
-use pollux_api::{ApiError, CreateVm, SetVolume, VmView, vm_file::VmFile};
-use pollux_http::client::Client;
+use pollux_api::{ApiError, CreateVm, SetVolume, VmView, vm_file::VmSpecFile};
+use pollux_http::client::ApiClient;
 
 use crate::output::note;
 
 /// The serial number for each of `volumes`. Volumes not named in the file are matched by position, if the counts are
 /// equal.
-fn assign_serials<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
+fn assign_serials<'a>(file: &'a VmSpecFile, volumes: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
     volumes.iter().enumerate().filter_map(|(index, name)| {
         let replaced =
             file.volumes.get(index).filter(|old| file.volumes.len() == volumes.len() && !volumes.contains(old));
@@ -16,7 +16,7 @@ fn assign_serials<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<
 }
 
 /// Creates the VM. If that fails, its volumes get their serial numbers back.
-pub(super) async fn create(client: &Client, file: &VmFile, request: &CreateVm) -> Result<VmView, ApiError> {
+pub(super) async fn create(client: &ApiClient, file: &VmSpecFile, request: &CreateVm) -> Result<VmView, ApiError> {
     let mut changed = Vec::new();
     let created = async {
         for (name, serial) in assign_serials(file, &request.volumes) {
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn serials_match_by_name_then_position() {
-        let file = VmFile::parse("volumes = ['root', 'data']\nserials = { root = 'a', data = 'b' }").unwrap();
+        let file = VmSpecFile::parse("volumes = ['root', 'data']\nserials = { root = 'a', data = 'b' }").unwrap();
         let serials = |volumes: &str| {
             let volumes: Vec<String> = volumes.split(' ').map(str::to_owned).collect();
             let pairs = assign_serials(&file, &volumes).map(|(name, serial)| format!("{name}={serial}"));

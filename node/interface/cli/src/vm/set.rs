@@ -8,11 +8,11 @@ use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchd
 use super::{
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
     nic_arg::{mtu, nic},
-    spec, view, wait,
+    spec_file, view, wait,
 };
 use crate::{
     CliContext,
-    dry_run::VmChangeApplyOptions,
+    dry_run::DryRunAndRevisionArgs,
     exit::CliError,
     output::show,
     volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each},
@@ -36,15 +36,15 @@ pub(crate) struct SetVmArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
-    changes: VmChanges,
+    changes: VmSettingArgs,
     #[command(flatten)]
-    options: VmChangeApplyOptions,
+    options: DryRunAndRevisionArgs,
 }
 
 /// Possible changes; at least one is needed.
 #[derive(Debug, Default, Args)]
 #[group(required = true, multiple = true)]
-struct VmChanges {
+struct VmSettingArgs {
     /// Guest memory, such as 512M or 2G.
     #[arg(long, value_parser = memory_mib)]
     memory: Option<u64>,
@@ -139,12 +139,12 @@ pub(crate) struct RenameVmArgs {
     /// New name.
     new: String,
     #[command(flatten)]
-    options: VmChangeApplyOptions,
+    options: DryRunAndRevisionArgs,
 }
 
 pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), CliError> {
     if context.client.is_remote() {
-        spec::refuse_relative_boot_files([&verb.changes.kernel, &verb.changes.initrd])?;
+        spec_file::refuse_relative_boot_files([&verb.changes.kernel, &verb.changes.initrd])?;
     }
     let request = request(verb.changes)?;
     change(context, &verb.name, &request, verb.options, |vm| match &vm.next {
@@ -168,7 +168,7 @@ async fn change(
     context: &CliContext,
     name: &str,
     request: &SetVm,
-    options: VmChangeApplyOptions,
+    options: DryRunAndRevisionArgs,
     describe: impl FnOnce(&VmView) -> String,
 ) -> Result<(), CliError> {
     if let Some(volumes) = &request.volumes {
@@ -186,9 +186,9 @@ pub(crate) async fn restart(context: &CliContext, verb: RestartVmArgs) -> Result
     show(context.format, &vm, view::running_text)
 }
 
-fn request(changes: VmChanges) -> Result<SetVm, CliError> {
+fn request(changes: VmSettingArgs) -> Result<SetVm, CliError> {
     let path = |path: Option<String>, what: &str| match path {
-        Some(path) if !path.is_empty() => spec::absolute(Path::new(&path), what).map(Some),
+        Some(path) if !path.is_empty() => spec_file::absolute(Path::new(&path), what).map(Some),
         none => Ok(none),
     };
     Ok(SetVm {

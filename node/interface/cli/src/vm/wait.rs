@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pollux_api::{Desired, Health, LogState, NodeView, Phase, Protection, Runtime, VmView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use tokio::time::Instant;
 
 use crate::{
@@ -29,7 +29,7 @@ fn timed_out(what: &str, limit: Duration) -> CliError {
 
 /// Waits until no node has the right to run the VM.
 pub(crate) async fn until_stopped(
-    client: &Client,
+    client: &ApiClient,
     vm: VmView,
     force: bool,
     limit: Duration,
@@ -103,7 +103,7 @@ fn stall_message(vm: &VmView) -> String {
 
 /// Waits until the VM has stopped and runs again.
 pub(crate) async fn until_restarted(
-    client: &Client,
+    client: &ApiClient,
     vm: VmView,
     force: bool,
     limit: Duration,
@@ -133,7 +133,7 @@ fn start_failed(vm: &VmView) -> VmPoll {
 }
 
 /// Waits until the guest runs.
-pub(crate) async fn until_running(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+pub(crate) async fn until_running(client: &ApiClient, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let failed_before = vm.failed_starts;
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
@@ -148,7 +148,7 @@ pub(crate) async fn until_running(client: &Client, vm: VmView, limit: Duration) 
 }
 
 /// Waits until the VM would survive the loss of its host.
-pub(crate) async fn until_protected(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+pub(crate) async fn until_protected(client: &ApiClient, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| {
         let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
@@ -170,7 +170,7 @@ pub(crate) async fn until_protected(client: &Client, vm: VmView, limit: Duration
 
 /// Waits until the VM runs on a different node than `before`. `killed`: its QEMU was killed there.
 pub(crate) async fn until_taken_over(
-    client: &Client,
+    client: &ApiClient,
     vm: VmView,
     before: &VmView,
     killed: bool,
@@ -206,7 +206,7 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
 }
 
 /// Waits until the copy of the VM was compared with the guest.
-pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+pub(crate) async fn until_compared(client: &ApiClient, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| match vm.secondary.as_ref().map(|secondary| secondary.comparison) {
         Some(Some(compared)) if compared.bytes == compared.of_bytes => VmPoll::Done,
@@ -226,7 +226,7 @@ pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration)
 
 /// Polls until `check` is satisfied (`Ok`) or `limit` expires (`Err` with the last view).
 async fn poll_vm(
-    client: &Client,
+    client: &ApiClient,
     first: VmView,
     limit: Duration,
     mut check: impl FnMut(&VmView) -> VmPoll,

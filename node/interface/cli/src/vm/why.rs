@@ -6,7 +6,7 @@ use super::view;
 use crate::{
     CliContext,
     exit::CliError,
-    follow::short,
+    operation_progress::short,
     output::{age, format_time, list, now_ms, table},
 };
 

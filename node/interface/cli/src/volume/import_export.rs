@@ -10,7 +10,7 @@ use pollux_api::{
     ApiError, ErrorCode, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, TransferKind,
     TransferView, size::size,
 };
-use pollux_http::client::{Client, ETagged};
+use pollux_http::client::{ApiClient, ETagged};
 
 use super::progress::{Polled, VolumeJob, wait_for_job};
 use crate::{
@@ -174,7 +174,7 @@ fn result_text(end: &TransferView, since: Option<&str>) -> String {
 }
 
 /// Follows a transfer to its end. Ctrl-C detaches.
-pub(crate) async fn follow(client: &Client, first: TransferView) -> Result<TransferView, CliError> {
+pub(crate) async fn follow(client: &ApiClient, first: TransferView) -> Result<TransferView, CliError> {
     let (volume, vm) = (first.volume.clone(), first.vm.clone());
     let interrupted = || match vm {
         Some(vm) => CliError::new(CliExit::Interrupted, format!("detached; the creation of VM {vm} continues"))
@@ -210,7 +210,7 @@ impl VolumeJob for TransferView {
         format!("{from} -> {to}: {}{done}", self.phase)
     }
 
-    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
+    async fn poll_status(&self, client: &ApiClient, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
         let now = client.transfer_after(&self.id.to_string(), seen, wait).await?;
         // Each daemon counts from 1, and another one may have answered.
         let is_same = (now.view.started, &now.view.volume) == (self.started, &self.volume);

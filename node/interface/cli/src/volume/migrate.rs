@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use pollux_api::{ApiError, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use super::redundancy_warnings::{self, VolumeReplicaChange};
 use crate::{
     CliContext,
     bandwidth_arg::rate,
     exit::{CliError, CliExit},
-    follow::short,
+    operation_progress::short,
     output::{bytes, format_ms, note, show},
     polling::{PollingTimeLimit, poll_until, unless_interrupted},
     suggest,
@@ -104,7 +104,7 @@ fn cost(end: &OperationView) -> String {
 }
 
 /// Waits until the migration has ended, or is only retaining the old replica.
-async fn follow(client: &Client, name: &str, started: OperationView) -> Result<OperationView, CliError> {
+async fn follow(client: &ApiClient, name: &str, started: OperationView) -> Result<OperationView, CliError> {
     let (id, mut report) = (started.id.clone(), String::new());
     let mut first = true;
     let poll = async |_: Duration| {

@@ -17,7 +17,7 @@ use pollux_api::{
     AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, PlanDevices,
     RenameVolume, SetVolume, VolumeHealth, VolumeView, size::size,
 };
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
 pub(crate) use import_export::{absolute, follow, image_format};
@@ -51,10 +51,10 @@ const DETACH_HELP: &str = "Unmount its file systems first if the VM is running: 
 
 /// Volume commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum VolumeCommand {
+pub(crate) enum VolumeSubcommand {
     /// Create a volume with one to three replicas, and wait until they exist.
     #[command(after_help = EXAMPLES)]
-    Create(Create),
+    Create(CreateVolumeArgs),
     /// Import a disk image on this node as a new volume: raw, qcow2, VMDK, VHD or OVA.
     #[command(after_help = import_export::EXAMPLES)]
     Import(import_export::ImportVolumeArgs),
@@ -88,7 +88,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Enlarge a volume. Its VM may be running.
     #[command(after_help = GROW_HELP)]
-    Grow(Grow),
+    Grow(GrowVolumeArgs),
     /// Delete a volume and its data. It must not be attached to a VM.
     Delete {
         /// Name of the volume.
@@ -99,7 +99,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Attach a volume to a VM. The VM may be running.
     #[command(after_help = ATTACH_HELP)]
-    Attach(Attach),
+    Attach(AttachVolumeArgs),
     /// Detach a volume from its VM. The VM may be running.
     #[command(after_help = DETACH_HELP)]
     Detach {
@@ -117,12 +117,12 @@ pub(crate) enum VolumeCommand {
     Verify(verify::VerifyVolumeArgs),
     /// Add or remove replicas of a volume.
     #[command(subcommand, arg_required_else_help = true)]
-    Replica(Replica),
+    Replica(ReplicaSubcommand),
 }
 
 /// Arguments of `volume create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateVolumeArgs {
     /// Name of the volume: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
     name: String,
     /// Size that the guest sees, such as 512M, 10G or 2T.
@@ -141,7 +141,7 @@ pub(crate) struct Create {
 
 /// Arguments of `volume grow`.
 #[derive(Debug, Args)]
-pub(crate) struct Grow {
+pub(crate) struct GrowVolumeArgs {
     /// Name of the volume.
     name: String,
     /// New size, larger than the current one.
@@ -151,7 +151,7 @@ pub(crate) struct Grow {
 
 /// Arguments of `volume attach`.
 #[derive(Debug, Args)]
-pub(crate) struct Attach {
+pub(crate) struct AttachVolumeArgs {
     /// Name of the volume.
     name: String,
     /// VM that gets the volume.
@@ -167,7 +167,7 @@ pub(crate) struct Attach {
 
 /// Replica commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Replica {
+pub(crate) enum ReplicaSubcommand {
     /// Add a replica in another pool. It is filled in the background, and protects the data once it is in sync.
     Add(ReplicaArgs),
     /// Delete a replica and its data. The last in-sync replica cannot be removed.
@@ -184,40 +184,40 @@ pub(crate) struct ReplicaArgs {
     pool: String,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     let print = |volume: &VolumeView, text: String| show(context.format, volume, |_| text);
     match verb {
-        VolumeCommand::Create(verb) => create(context, verb).await,
-        VolumeCommand::Import(verb) => import_export::import(context, verb).await,
-        VolumeCommand::Export(verb) => import_export::export(context, verb).await,
-        VolumeCommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
-        VolumeCommand::Show { name } => {
+        VolumeSubcommand::Create(verb) => create(context, verb).await,
+        VolumeSubcommand::Import(verb) => import_export::import(context, verb).await,
+        VolumeSubcommand::Export(verb) => import_export::export(context, verb).await,
+        VolumeSubcommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
+        VolumeSubcommand::Show { name } => {
             let volume = suggest::or_similar_volume(client, &name, client.volume(&name).await).await?;
             context.show_read(&volume, |volume| view::volume_details(volume, now_ms()))
         }
-        VolumeCommand::Grow(Grow { name, size }) => {
+        VolumeSubcommand::Grow(GrowVolumeArgs { name, size }) => {
             let grown = client.grow_volume(&name, &GrowVolume { size_bytes: size }).await;
             grown.iter().flat_map(|volume| &volume.trouble).for_each(|why| note(&format!("warning: {why}")));
             let volume = suggest::or_similar_volume(client, &name, grown).await?;
             print(&volume, format!("volume {} has grown to {}\n", volume.name, bytes(volume.size_bytes)))
         }
-        VolumeCommand::Accept(verb) => accept_stale_replica::run(context, verb).await,
-        VolumeCommand::Rename { name, new } => {
+        VolumeSubcommand::Accept(verb) => accept_stale_replica::run(context, verb).await,
+        VolumeSubcommand::Rename { name, new } => {
             let renamed = client.rename_volume(&name, &RenameVolume { name: new }).await;
             let volume = suggest::or_similar_volume(client, &name, renamed).await?;
             print(&volume, format!("volume {name} is renamed to {}\n", volume.name))
         }
-        VolumeCommand::Set { name, serial } => {
+        VolumeSubcommand::Set { name, serial } => {
             let set = client.set_volume(&name, &SetVolume { serial }).await;
             let volume = suggest::or_similar_volume(client, &name, set).await?;
             print(&volume, format!("volume {name} has the serial number {}\n", volume.serial))
         }
-        VolumeCommand::Delete { name, yes } => delete(context, &name, yes).await,
-        VolumeCommand::Attach(Attach { name, vm, boot, dry_run: true }) => {
+        VolumeSubcommand::Delete { name, yes } => delete(context, &name, yes).await,
+        VolumeSubcommand::Attach(AttachVolumeArgs { name, vm, boot, dry_run: true }) => {
             preview_devices(context, &vm, PlanDevices { attach: Some(name), boot, ..PlanDevices::default() }).await
         }
-        VolumeCommand::Attach(Attach { name, vm, boot, dry_run: false }) => {
+        VolumeSubcommand::Attach(AttachVolumeArgs { name, vm, boot, dry_run: false }) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
             let volume = match client.attach_volume(&name, &request).await {
@@ -230,26 +230,26 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             let device = format!("/dev/disk/by-id/virtio-{}", view::serial(&volume));
             print(&volume, format!("volume {name} is attached to VM {}; in the guest it is {device}\n", request.vm))
         }
-        VolumeCommand::Detach { name, dry_run: true } => {
+        VolumeSubcommand::Detach { name, dry_run: true } => {
             let Some(vm) = client.volume(&name).await?.vm else {
                 let message = format!("volume {name} is not attached to a VM");
                 return Err(ApiError::new(ErrorCode::InvalidVolumeState, message).volume(name).into());
             };
             preview_devices(context, &vm, PlanDevices { detach: Some(name), ..PlanDevices::default() }).await
         }
-        VolumeCommand::Detach { name, dry_run: false } => {
+        VolumeSubcommand::Detach { name, dry_run: false } => {
             let volume = suggest::or_similar_volume(client, &name, client.detach_volume(&name).await).await?;
             print(&volume, format!("volume {} is detached\n", volume.name))
         }
-        VolumeCommand::Move(verb) => migrate::run(context, verb).await,
-        VolumeCommand::Verify(verb) => verify::run(context, verb).await,
-        VolumeCommand::Replica(Replica::Add(ReplicaArgs { name, pool })) => {
+        VolumeSubcommand::Move(verb) => migrate::run(context, verb).await,
+        VolumeSubcommand::Verify(verb) => verify::run(context, verb).await,
+        VolumeSubcommand::Replica(ReplicaSubcommand::Add(ReplicaArgs { name, pool })) => {
             let added = client.add_replica(&name, &AddReplica { pool: pool.clone() }).await;
             let volume = or_similar_volume_or_pool(client, &name, &pool, added).await?;
             let next = format!("see the progress of the copy with `pollux volume show {name}`");
             print(&volume, format!("volume {name} gets a replica in {pool}; {next}\n"))
         }
-        VolumeCommand::Replica(Replica::Remove(ReplicaArgs { name, pool })) => {
+        VolumeSubcommand::Replica(ReplicaSubcommand::Remove(ReplicaArgs { name, pool })) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Remove(&pool)).await;
             let paired = LockstepVmsBeforeCommand::capture(context).await;
             replace_secondary::before_replica_removal(client, &name, &pool).await?;
@@ -262,7 +262,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
     }
 }
 
-async fn create(context: &CliContext, verb: Create) -> Result<(), CliError> {
+async fn create(context: &CliContext, verb: CreateVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
     let count = verb.pools.len();
     if count > INITIAL_REPLICAS_MAX {
@@ -323,7 +323,7 @@ async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliEr
 /// Passes on a response about a volume and a pool. The lists of names tell which of the two does not exist; the error's
 /// text may not.
 async fn or_similar_volume_or_pool(
-    client: &Client,
+    client: &ApiClient,
     name: &str,
     pool: &str,
     response: Result<VolumeView, ApiError>,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use pollux_api::ApiError;
-use pollux_http::client::{Client, ETagged};
+use pollux_http::client::{ApiClient, ETagged};
 
 use crate::{
     exit::CliError,
-    follow::terminal_bar,
+    operation_progress::terminal_bar,
     output::note,
     polling::{PollingTimeLimit, poll_until, record_view},
 };
@@ -26,13 +26,13 @@ pub(super) trait VolumeJob: Clone {
     /// A one-line summary.
     fn status_line(&self) -> String;
     /// Its next state: once it has changed, or after `wait`.
-    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self>;
+    async fn poll_status(&self, client: &ApiClient, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self>;
     /// The error for a job that can no longer be followed.
     fn lost_error(&self, error: ApiError) -> CliError;
 }
 
 /// Waits for the job to end. An unresponsive daemon is retried for a while.
-pub(super) async fn wait_for_job<W: VolumeJob>(client: &Client, first: W) -> Result<W, CliError> {
+pub(super) async fn wait_for_job<W: VolumeJob>(client: &ApiClient, first: W) -> Result<W, CliError> {
     let bar = terminal_bar("[{bar:24}] {wide_msg}", None);
     let (job, mut phase, mut seen) = (first.clone(), String::new(), None);
     let poll = async |wait| job.poll_status(client, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));

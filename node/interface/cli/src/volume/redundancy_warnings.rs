@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{Protection, VmView, VolumeView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 
 use crate::output::note;
 
@@ -21,13 +21,13 @@ pub(crate) enum VolumeReplicaChange<'a> {
 }
 
 /// Prints the warning, if there is one. Errors are left to the command itself.
-pub(crate) async fn warn(client: &Client, name: &str, change: VolumeReplicaChange<'_>) {
+pub(crate) async fn warn(client: &ApiClient, name: &str, change: VolumeReplicaChange<'_>) {
     warn_of_each(client, |volume| volume.name == name, change).await;
 }
 
 /// The same for all volumes that `is_changed` selects.
 pub(crate) async fn warn_of_each(
-    client: &Client,
+    client: &ApiClient,
     is_changed: impl Fn(&VolumeView) -> bool,
     change: VolumeReplicaChange<'_>,
 ) {
@@ -40,7 +40,7 @@ pub(crate) async fn warn_of_each(
 }
 
 /// Warns if a VM is to migrate to its secondary, and its host lacks a replica with which it could become the next one.
-pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
+pub(crate) async fn warn_of_migration(client: &ApiClient, name: &str, to: &str) {
     let Ok(VmView { node: Some(host), secondary: Some(secondary), .. }) = client.vm(name).await else { return };
     if secondary.node != to || !secondary.protects {
         return;
@@ -53,7 +53,7 @@ pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
 }
 
 async fn warning(
-    client: &Client,
+    client: &ApiClient,
     volumes: &[VolumeView],
     volume: &VolumeView,
     change: VolumeReplicaChange<'_>,

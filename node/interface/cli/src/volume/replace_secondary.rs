@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pollux_api::{VmView, VolumeView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use tokio::time::Instant;
 
 use crate::{
@@ -18,7 +18,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Replaces the secondary of the volume's VM if it is about to lose its last replica, in `place`. Does nothing if that
 /// is impossible: the removal has its own checks, and may end the pair.
-pub(super) async fn before_replica_removal(client: &Client, name: &str, place: &str) -> Result<(), CliError> {
+pub(super) async fn before_replica_removal(client: &ApiClient, name: &str, place: &str) -> Result<(), CliError> {
     let Ok(volume) = client.volume(name).await else { return Ok(()) };
     let (Some(vm), Some(node)) = (&volume.vm, node_losing_last_replica(&volume, place)) else { return Ok(()) };
     for _ in 0..ATTEMPTS {
@@ -40,7 +40,7 @@ pub(super) async fn before_replica_removal(client: &Client, name: &str, place: &
 }
 
 /// Waits up to [`COPY_TIMEOUT`] until no successor to `node` is receiving a copy of the VM.
-async fn until_replaced(client: &Client, vm: VmView, node: &str) -> Result<(), CliError> {
+async fn until_replaced(client: &ApiClient, vm: VmView, node: &str) -> Result<(), CliError> {
     let (name, mut seen) = (vm.name.clone(), None);
     let poll = async |wait| client.vm_after(&name, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let is_over = |vm: &VmView| {

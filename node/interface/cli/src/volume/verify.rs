@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pollux_api::{ApiError, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
-use pollux_http::client::{Client, ETagged};
+use pollux_http::client::{ApiClient, ETagged};
 
 use super::progress::{Polled, VolumeJob, wait_for_job};
 use crate::{
@@ -131,7 +131,7 @@ fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
 }
 
 /// Follows a comparison to its end. Ctrl-C detaches.
-async fn follow(client: &Client, first: VerificationView) -> Result<VerificationView, CliError> {
+async fn follow(client: &ApiClient, first: VerificationView) -> Result<VerificationView, CliError> {
     let (volume, node) = (first.volume.clone(), first.node.clone());
     let interrupted = || {
         let why = format!("no longer following the comparison of volume {volume}, which continues on {node}");
@@ -167,7 +167,7 @@ impl VolumeJob for VerificationView {
         format!("{} on {}: {phase}{done}", self.volume, self.node)
     }
 
-    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
+    async fn poll_status(&self, client: &ApiClient, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
         client.verification_after(&self.node, &self.id, seen, wait).await
     }
 

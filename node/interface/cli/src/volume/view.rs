@@ -3,7 +3,7 @@
 use pollux_api::{ComparedView, ReplicaState, ReplicaView, VolumeHealth, VolumeView};
 
 use crate::{
-    follow::short,
+    operation_progress::short,
     output::{age, bytes, format_time, list, table},
 };
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pollux_api::{ReplicaState, VolumeView};
-use pollux_http::client::Client;
+use pollux_http::client::ApiClient;
 use tokio::time::Instant;
 
 use crate::{
@@ -13,7 +13,11 @@ use crate::{
 };
 
 /// Waits until every replica exists. One that cannot be created is a failure; the others stay.
-pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Duration) -> Result<VolumeView, CliError> {
+pub(super) async fn until_created(
+    client: &ApiClient,
+    first: VolumeView,
+    limit: Duration,
+) -> Result<VolumeView, CliError> {
     let (name, mut seen, mut reported) = (first.name.clone(), None, BTreeSet::new());
     let poll = async |wait| client.volume_after(&name, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let check = |now: &VolumeView| {

@@ -20,7 +20,7 @@ use super::{
     sessions::{BrowserSessions, SESSION_TTL, SecretHash},
 };
 use crate::{
-    Backend,
+    ApiBackend,
     caller::{self, UserRevocationCheck},
     dispatch::{ErrorResponse, HandlerResult, json, read},
     routes,
@@ -57,7 +57,7 @@ enum RequestCredential {
 #[derive(Debug, Clone, Copy)]
 pub struct WebUi {
     /// Builds its routes, which require authentication.
-    pub routes: fn(Arc<dyn Backend>) -> Router,
+    pub routes: fn(Arc<dyn ApiBackend>) -> Router,
     /// The route of its scripts and styles.
     pub assets_route: &'static str,
     /// True if the route is one of its pages.
@@ -70,14 +70,14 @@ pub struct WebUi {
 
 struct HttpsAuthenticator {
     web_ui: WebUi,
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ApiBackend>,
     sessions: BrowserSessions,
     failures: AuthFailures,
     rate_limiter: UserRequestRateLimiter,
 }
 
 /// Puts the routes behind authentication, and adds the session route.
-pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>, web_ui: WebUi) -> Router {
+pub(super) fn with_auth(routes: Router, backend: Arc<dyn ApiBackend>, web_ui: WebUi) -> Router {
     let auth = Arc::new(HttpsAuthenticator {
         web_ui,
         backend,

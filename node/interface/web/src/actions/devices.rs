@@ -6,7 +6,7 @@ use pollux_api::{DiscView, DiskView, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
 use crate::{
-    action_dialog::{FormInput, WebUiAction},
+    action_dialog::{FormInputKind, WebUiAction},
     cluster_overview::ClusterOverview,
 };
 
@@ -29,7 +29,7 @@ pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiActio
     let (request, command) = (format!("POST /v1/volumes/{volume}/grow"), format!("volume grow {volume}"));
     WebUiAction::new("Grow", format!("Grow {volume}"), request, command)
         .about("A volume never shrinks. The guest has to grow its partitions itself.")
-        .field("New size in GiB", "size_bytes", " --size ", FormInput::Size { unit: 1, value: Some(*size_bytes) })
+        .field("New size in GiB", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(*size_bytes) })
 }
 
 /// `None`: its drives are full.
@@ -37,10 +37,10 @@ pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAct
     let (name, free) = (&vm.name, free_volumes(overview));
     let (request, command) = (format!("POST /v1/vms/{name}/insert"), format!("vm insert {name}"));
     let mut action = WebUiAction::new("Insert", format!("Insert an ISO into {name}"), request, command)
-        .field("ISO image", "", " ", FormInput::File(".iso"))
+        .field("ISO image", "", " ", FormInputKind::File(".iso"))
         .flow("insert");
     if !free.is_empty() {
-        action = action.field("Or an existing ISO volume", "volume", " ", FormInput::names(Some("—"), free));
+        action = action.field("Or an existing ISO volume", "volume", " ", FormInputKind::names(Some("—"), free));
     }
     (vm.discs.len() < DRIVES).then_some(action)
 }
@@ -50,14 +50,14 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &Disc
     WebUiAction::new("Eject", format!("Eject {volume}"), request, command)
         .about("Its volume is kept, for use by another VM.")
         .body(json!({ "volume": volume }))
-        .field("Even if the guest has locked the tray", "force", " --force", FormInput::Check)
+        .field("Even if the guest has locked the tray", "force", " --force", FormInputKind::Check)
 }
 
 pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
     let (request, command) = (format!("POST /v1/vms/{name}/nics"), format!("vm nic add {name}"));
     WebUiAction::new("Add", format!("Add a NIC to {name}"), request, command)
-        .field("Bridge", "bridge", " ", FormInput::names(None, bridges(overview)))
-        .field(VLAN, "vlan", ",vlan=", FormInput::Count(None))
+        .field("Bridge", "bridge", " ", FormInputKind::names(None, bridges(overview)))
+        .field(VLAN, "vlan", ",vlan=", FormInputKind::Count(None))
 }
 
 pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> WebUiAction {

@@ -2,7 +2,7 @@
 
 use pollux_api::NodeView;
 
-use crate::action_dialog::{FormInput, WebUiAction};
+use crate::action_dialog::{FormInputKind, WebUiAction};
 
 /// Drain or undrain.
 pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> WebUiAction {
@@ -15,7 +15,7 @@ pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> WebUiAction {
     }
     verb("Drain", "drain")
         .about("For maintenance: its VMs live-migrate to other hosts, and it accepts no new ones.")
-        .field("Reason, shown to other users", "reason", " --reason ", FormInput::Text { required: false })
+        .field("Reason, shown to other users", "reason", " --reason ", FormInputKind::Text { required: false })
 }
 
 /// On one of these hosts.
@@ -23,8 +23,8 @@ pub(crate) fn add_pool(hosts: &[&NodeView]) -> WebUiAction {
     let path = "An existing empty directory, or a whole block device. On XFS and btrfs snapshots are instant.";
     WebUiAction::new("Add pool", "Add a pool".into(), "POST /v1/pools".into(), "pool add".into())
         .about("A pool stores VM disks. With pools on two or more hosts, each new disk gets two replicas.")
-        .field("Host", "node", " ", FormInput::names(None, hosts.iter().map(|node| &node.name)))
-        .field("Name", "name", ":", FormInput::Name("main".into()))
-        .field_with_hint("Path on that host", path, "path", " ", FormInput::Text { required: true })
+        .field("Host", "node", " ", FormInputKind::names(None, hosts.iter().map(|node| &node.name)))
+        .field("Name", "name", ":", FormInputKind::Name("main".into()))
+        .field_with_hint("Path on that host", path, "path", " ", FormInputKind::Text { required: true })
         .for_admins()
 }

@@ -8,7 +8,7 @@ use super::{
     vm::PROTECTIONS,
 };
 use crate::{
-    action_dialog::{FormInput, Preset, WebUiAction},
+    action_dialog::{FormInputKind, FormPreset, WebUiAction},
     cluster_overview::ClusterOverview,
 };
 
@@ -23,40 +23,46 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
         .body(json!({ "vm": { "cpu": "graphical" } }))
         .submit("Create and start")
         .flow("newVm")
-        .field("Name", "vm.name", " ", FormInput::Name(String::new()))
-        .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
+        .field("Name", "vm.name", " ", FormInputKind::Name(String::new()))
+        .field_with_hint("Image", IMAGE, "", " --iso ", FormInputKind::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
     let free = free_volumes(overview);
     if !free.is_empty() {
-        action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInput::names(Some("—"), free));
+        action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInputKind::names(Some("—"), free));
     }
     let networks = bridges(overview).into_iter().map(|bridge| (bridge.clone(), bridge.clone()));
     let networks = networks.chain([(String::new(), "none".into())]).collect();
-    let memory = FormInput::Size { unit: 1 << 20, value: Some(INSTALL_MEMORY_MIB_DEFAULT) };
+    let memory = FormInputKind::Size { unit: 1 << 20, value: Some(INSTALL_MEMORY_MIB_DEFAULT) };
     action
         .field("System", "", "", systems())
-        .field_with_hint("Driver ISO, if needed", DRIVERS, "", " --iso ", FormInput::File(".iso"))
-        .field("vCPUs", "vm.vcpus", " --vcpus ", FormInput::Count(Some(2)))
+        .field_with_hint("Driver ISO, if needed", DRIVERS, "", " --iso ", FormInputKind::File(".iso"))
+        .field("vCPUs", "vm.vcpus", " --vcpus ", FormInputKind::Count(Some(2)))
         .field("Memory in GiB", "vm.memory_mib", " --memory ", memory)
-        .field_with_hint("Disk in GiB", DISK, "disk_bytes", " --disk-size ", FormInput::Size { unit: 1, value: None })
+        .field_with_hint(
+            "Disk in GiB",
+            DISK,
+            "disk_bytes",
+            " --disk-size ",
+            FormInputKind::Size { unit: 1, value: None },
+        )
         .field("If its host dies", "", "", protections())
-        .field("Network", "vm.nics.0.bridge", " --nic ", FormInput::Choice(networks))
-        .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInput::Count(None))
+        .field("Network", "vm.nics.0.bridge", " --nic ", FormInputKind::Choice(networks))
+        .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInputKind::Count(None))
 }
 
-fn systems() -> FormInput {
+fn systems() -> FormInputKind {
     let label = "Windows 11 or Server 2025: with a TPM and Secure Boot";
-    let windows = Preset::new(label, " --windows", json!({ "vm": { "windows": true } }));
-    FormInput::Preset(vec![
-        Preset::new("Linux or other, with BIOS", "", json!({})),
-        Preset::new("Linux or other, with UEFI", " --firmware uefi", json!({ "vm": { "firmware": "uefi" } })),
+    let windows = FormPreset::new(label, " --windows", json!({ "vm": { "windows": true } }));
+    FormInputKind::Preset(vec![
+        FormPreset::new("Linux or other, with BIOS", "", json!({})),
+        FormPreset::new("Linux or other, with UEFI", " --firmware uefi", json!({ "vm": { "firmware": "uefi" } })),
         windows.with_defaults(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
     ])
 }
 
-fn protections() -> FormInput {
+fn protections() -> FormInputKind {
     let preset = |(kind, label, name): &(Protection, &'static str, &str)| {
         let args = if *kind == Protection::None { String::new() } else { format!(" --protect {name}") };
-        Preset::new(label, args, json!({ "vm": { "protection": kind } }))
+        FormPreset::new(label, args, json!({ "vm": { "protection": kind } }))
     };
-    FormInput::Preset(PROTECTIONS.iter().rev().map(preset).collect())
+    FormInputKind::Preset(PROTECTIONS.iter().rev().map(preset).collect())
 }

@@ -4,14 +4,14 @@ use pollux_api::{Phase, SnapshotView, VmView};
 use pollux_display::units::default_snapshot_name;
 use serde_json::json;
 
-use crate::action_dialog::{FormInput, WebUiAction};
+use crate::action_dialog::{FormInputKind, WebUiAction};
 
 pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> WebUiAction {
     let (request, command) = ("POST /v1/snapshots".into(), format!("snapshot create {name}"));
     WebUiAction::new("Take snapshot", format!("Take a snapshot of {name}"), request, command)
         .about("It covers the disks, not the memory. The guest pauses briefly.")
         .body(json!({ "vm": name }))
-        .field("Name", "name", " ", FormInput::Name(default_snapshot_name(now)))
+        .field("Name", "name", " ", FormInputKind::Name(default_snapshot_name(now)))
 }
 
 /// The actions on one snapshot.
@@ -24,7 +24,7 @@ pub(crate) fn for_snapshot(vm: &VmView, snapshot: &SnapshotView) -> Vec<WebUiAct
     let clone = verb("Clone", "clone", format!("Create a VM from {name}"))
         .about("The new VM is not started.")
         .body(json!({ "of": which }))
-        .field("Name of the new VM", "to", " --to ", FormInput::Name(String::new()));
+        .field("Name of the new VM", "to", " --to ", FormInputKind::Name(String::new()));
     let first = if vm.phase == Phase::Stopped { "" } else { " Stop the VM first." };
     let back = verb("Roll back", "rollback", format!("Roll {owner} back to {name}"))
         .about(format!("Everything written to its disks since then is lost.{first}"))

@@ -4,7 +4,7 @@ use pollux_api::{Desired, Phase, Protection, VmView};
 use serde_json::json;
 
 use crate::{
-    action_dialog::{FormInput, Preset, WebUiAction},
+    action_dialog::{FormInputKind, FormPreset, WebUiAction},
     cluster_overview::ClusterOverview,
 };
 
@@ -30,17 +30,17 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     let host = vm.node.as_ref().unwrap_or(&vm.home);
     let others: Vec<_> = overview.schedulable_hosts().map(|node| &node.name).filter(|node| *node != host).collect();
     let start = || {
-        let hosts = FormInput::names(Some(&vm.home), others.iter().copied());
+        let hosts = FormInputKind::names(Some(&vm.home), others.iter().copied());
         verb(vm, "Start", "start").field("Host", "node", " --node ", hosts).primary()
     };
     let stop = || {
         let about =
             "Presses the power button, and the guest shuts down. An installer may ignore it: then cut the power.";
-        verb(vm, "Stop", "stop").about(about).field(FORCE, "force", " --force", FormInput::Check)
+        verb(vm, "Stop", "stop").about(about).field(FORCE, "force", " --force", FormInputKind::Check)
     };
     let restart = || {
         let about = "The guest shuts down, and boots again with its pending changes.";
-        verb(vm, "Restart", "restart").about(about).field(FORCE, "force", " --force", FormInput::Check)
+        verb(vm, "Restart", "restart").about(about).field(FORCE, "force", " --force", FormInputKind::Check)
     };
     let can_fail_over = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
     let actions = [
@@ -60,8 +60,8 @@ fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
     let about = if vm.phase == Phase::Stopped { "It starts there from now on." } else { "The guest keeps running." };
     verb(vm, "Migrate", "migrate")
         .about(format!("{about} Disks that the target lacks are copied first."))
-        .field("To", "to", " --to ", FormInput::names(None, others.iter().copied()))
-        .field(THROTTLE, "allow_throttle", " --allow-throttle", FormInput::Check)
+        .field("To", "to", " --to ", FormInputKind::names(None, others.iter().copied()))
+        .field(THROTTLE, "allow_throttle", " --allow-throttle", FormInputKind::Check)
         .flow("move")
 }
 
@@ -71,10 +71,10 @@ fn protect(vm: &VmView) -> WebUiAction {
         .iter()
         .filter(|(kind, ..)| *kind != vm.protection && (*kind != Protection::Lockstep || vm.tpm.is_none()));
     let presets =
-        others.map(|(kind, label, name)| Preset::new(label, format!(" {name}"), json!({ "protection": kind })));
+        others.map(|(kind, label, name)| FormPreset::new(label, format!(" {name}"), json!({ "protection": kind })));
     verb(vm, "Protect", "protect")
         .about("Its disks need replicas on two hosts. Lockstep costs the guest some speed, and delays its output by some milliseconds.")
-        .submit("Apply").field("If its host dies", "", "", FormInput::Preset(presets.collect()))
+        .submit("Apply").field("If its host dies", "", "", FormInputKind::Preset(presets.collect()))
 }
 
 fn fail_over(vm: &VmView) -> WebUiAction {
@@ -89,12 +89,12 @@ fn change(vm: &VmView) -> WebUiAction {
     let (vcpus, memory) = (next.vcpus.unwrap_or(vm.vcpus), next.memory_mib.unwrap_or(vm.memory_mib));
     let action = verb(vm, "Change", "set")
         .about("The changes apply at the next start.")
-        .field("vCPUs", "vcpus", " --vcpus ", FormInput::Count(Some(vcpus.into())))
-        .field("Memory in GiB", "memory_mib", " --memory ", FormInput::Size { unit: 1 << 20, value: Some(memory) });
+        .field("vCPUs", "vcpus", " --vcpus ", FormInputKind::Count(Some(vcpus.into())))
+        .field("Memory in GiB", "memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: Some(memory) });
     if next.screen.unwrap_or(vm.screen) {
         return action;
     }
-    action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInput::Check)
+    action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInputKind::Check)
 }
 
 fn delete(vm: &VmView) -> WebUiAction {
@@ -122,7 +122,7 @@ pub(crate) fn type_text(VmView { name, .. }: &VmView) -> WebUiAction {
     let (request, command) = (format!("GET /v1/vms/{name}/screen"), format!("vm screen {name}"));
     WebUiAction::new("Type", format!("Type on {name}"), request, command)
         .about("For pasting, and for phones. The keys are those of a US keyboard.")
-        .field("Text", "text", " --type ", FormInput::Text { required: false })
-        .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
+        .field("Text", "text", " --type ", FormInputKind::Text { required: false })
+        .field("Press Enter after it", "enter", " --keys enter", FormInputKind::Check)
         .flow("type")
 }

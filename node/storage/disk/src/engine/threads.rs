@@ -27,7 +27,7 @@ const WAKE_DELAY_MAX: Duration = Duration::from_micros(100);
 /// Executes jobs on separate threads for writes, reads and syncs.
 pub(crate) struct ThreadPoolIoEngine {
     file: Arc<ReplicaDataFile>,
-    completed: Arc<Mutex<CompletionQueue>>,
+    completed: Arc<Mutex<CompletedIoJobs>>,
     writes: IoWorkerLane,
     reads: IoWorkerLane,
     syncs: IoWorkerLane,
@@ -35,7 +35,7 @@ pub(crate) struct ThreadPoolIoEngine {
 
 /// Jobs that have ended since the last poll. Limited by the number of pushed jobs.
 #[derive(Default)]
-struct CompletionQueue {
+struct CompletedIoJobs {
     finished: Vec<IoJobResult>,
     waker: Option<Waker>,
 }
@@ -112,7 +112,7 @@ impl IoWorkerLane {
     fn start(
         &mut self,
         file: &Arc<ReplicaDataFile>,
-        completed: &Arc<Mutex<CompletionQueue>>,
+        completed: &Arc<Mutex<CompletedIoJobs>>,
         finished: &mut Vec<IoJobResult>,
     ) {
         if self.pushed.is_empty() {
@@ -147,7 +147,7 @@ impl IoWorkerLane {
 }
 
 /// The main loop of a lane's thread.
-fn run_worker(completed: &Mutex<CompletionQueue>, queue: &IoJobQueue, batch: usize) {
+fn run_worker(completed: &Mutex<CompletedIoJobs>, queue: &IoJobQueue, batch: usize) {
     // The number of unreported completions, and the time of the first.
     let (mut unreported, mut since) = (0, Instant::now());
     let mut state = queue.state.lock();

@@ -10,8 +10,8 @@ use super::{
     request::{HEADER_BYTES, NbdRequestAction, NbdRequestHeader, validate},
 };
 use crate::{
+    block_backend::DiskOp,
     buffer_pool::{BufferPool, IoBuffer},
-    disk::DiskOp,
 };
 
 /// Maximum number of bytes to read from the socket at a time, except for the data of one request, which is read

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::{super::handshake, *};
-use crate::disk::TRANSFER_BYTES_MAX;
+use crate::block_backend::TRANSFER_BYTES_MAX;
 
 const SIZE: u64 = 64 << 20;
 

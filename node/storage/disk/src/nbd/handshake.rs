@@ -15,7 +15,7 @@ use super::{
         OPTION_REPLY_MAGIC, STRING_BYTES_MAX, answer, info, option, transmission,
     },
 };
-use crate::disk::{BLOCK_BYTES, SECTOR_BYTES, TRANSFER_BYTES_MAX};
+use crate::block_backend::{BLOCK_BYTES, SECTOR_BYTES, TRANSFER_BYTES_MAX};
 
 /// Maximum size of an option's data, in bytes: more than any client needs.
 const OPTION_BYTES_MAX: usize = 16 << 10;

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io::IoSlice};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::proto::{BASE_ALLOCATION_ID, CHUNK_MAGIC, NbdErrorCode, SIMPLE_REPLY_MAGIC, STATE_HOLE_AND_ZERO, chunk};
-use crate::disk::{DataOrHoleExtent, ReadSegment};
+use crate::block_backend::{DataOrHoleExtent, ReadSegment};
 
 /// Maximum number of parts written in one call.
 pub(crate) const SLICES_MAX: usize = 64;

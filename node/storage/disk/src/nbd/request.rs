@@ -7,7 +7,7 @@ use super::{
     handshake::NbdNegotiatedOptions,
     proto::{NbdErrorCode, REQUEST_MAGIC, command, flag},
 };
-use crate::disk::{DiskOp, TRANSFER_BYTES_MAX, check_range};
+use crate::block_backend::{DiskOp, TRANSFER_BYTES_MAX, check_range};
 
 /// Size of a header, in bytes.
 pub(crate) const HEADER_BYTES: usize = 28;

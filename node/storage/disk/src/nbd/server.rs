@@ -23,8 +23,10 @@ use super::{
     proto::NbdErrorCode,
 };
 use crate::{
+    block_backend::{
+        BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment, TRANSFER_BYTES_MAX,
+    },
     buffer_pool::BufferPool,
-    disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment, TRANSFER_BYTES_MAX},
 };
 
 /// Maximum number of requests in flight; QEMU has 16.
@@ -65,7 +67,7 @@ pub enum NbdExit {
 
 /// Serves `disk` to the client at the other end of `stream`, from the greeting until either side leaves or `stop` is
 /// cancelled. Then it accepts no more requests, and completes and answers those in flight.
-pub async fn serve<D: Disk + ?Sized>(
+pub async fn serve<D: BlockBackend + ?Sized>(
     stream: UnixStream,
     disk: &mut D,
     options: &NbdServeOptions,
@@ -92,7 +94,7 @@ struct NbdServerConnection<'a, D: ?Sized> {
     negotiated: NbdNegotiatedOptions,
     in_flight: Slab<PendingNbdRequest>,
     bytes_in_flight: usize,
-    done: Vec<IoCompletion>,
+    done: Vec<DiskOpCompletion>,
     outbox: NbdReplyQueue,
     /// Nothing more is read; serving ends when everything is answered.
     end: Option<NbdExit>,
@@ -110,7 +112,7 @@ struct PendingNbdRequest {
     read: bool,
 }
 
-impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
+impl<'a, D: BlockBackend + ?Sized> NbdServerConnection<'a, D> {
     fn new(stream: UnixStream, disk: &'a mut D, export: NbdExport) -> Self {
         let mut greeting = Vec::new();
         let decoder = NbdDecoder::new(BufferPool::default(), &mut greeting);
@@ -215,7 +217,7 @@ impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
         };
         self.bytes_in_flight += bytes as usize;
         let key = self.in_flight.insert(PendingNbdRequest { cookie, offset, bytes, unfragmented, read });
-        self.disk.submit(IoTag(key as u64), operation);
+        self.disk.submit(DiskOpTag(key as u64), operation);
     }
 
     /// Begins submitted operations, and encodes replies. `true` if there were any.
@@ -225,7 +227,7 @@ impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
             return false;
         }
         let mut done = std::mem::take(&mut self.done);
-        for IoCompletion { tag, result } in done.drain(..) {
+        for DiskOpCompletion { tag, result } in done.drain(..) {
             let key = usize::try_from(tag.0).expect("the tag is a slot index");
             let request = self.in_flight.remove(key);
             self.bytes_in_flight -= request.bytes as usize;

@@ -23,8 +23,10 @@ use slab::Slab;
 
 use crate::{
     allocation_map::{AllocationMap, whole_blocks},
+    block_backend::{
+        BLOCK_BYTES, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
+    },
     buffer_pool::BufferPool,
-    disk::{BLOCK_BYTES, DataOrHoleExtent, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment},
     engine::{FileOp, IoJob, IoJobId, IoJobResult},
     replica::sync_batch::{FsyncBatcher, FsyncCoverage},
     zero_detection::{self, ZeroOrDataRun},
@@ -57,13 +59,13 @@ pub(crate) struct ReplicaIoStateMachine {
     /// Jobs for the engine.
     pub(crate) todo: VecDeque<IoJob>,
     /// Completions for the owner.
-    pub(crate) done: Vec<IoCompletion>,
+    pub(crate) done: Vec<DiskOpCompletion>,
 }
 
 /// An operation in progress.
 #[derive(Debug)]
 struct PendingDiskOp {
-    tag: IoTag,
+    tag: DiskOpTag,
     jobs: usize,
     durable: bool,
     error: Option<DiskError>,
@@ -110,13 +112,13 @@ impl ReplicaIoStateMachine {
     }
 
     /// Splits an operation into jobs.
-    pub(crate) fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    pub(crate) fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         if let Some(source) = self.failed {
-            self.done.push(IoCompletion { tag, result: Err(DiskError::Failed { source }) });
+            self.done.push(DiskOpCompletion { tag, result: Err(DiskError::Failed { source }) });
             return;
         }
         if let Err(error) = operation.check(self.size) {
-            self.done.push(IoCompletion { tag, result: Err(error) });
+            self.done.push(DiskOpCompletion { tag, result: Err(error) });
             return;
         }
         match operation {
@@ -144,7 +146,7 @@ impl ReplicaIoStateMachine {
         }
     }
 
-    fn begin(&mut self, tag: IoTag, durable: bool) -> usize {
+    fn begin(&mut self, tag: DiskOpTag, durable: bool) -> usize {
         self.requests.insert(PendingDiskOp { tag, jobs: 0, durable, error: None, pieces: None })
     }
 
@@ -154,7 +156,7 @@ impl ReplicaIoStateMachine {
         self.todo.push_back(IoJob { id, op });
     }
 
-    fn read(&mut self, tag: IoTag, offset: u64, bytes: u64) {
+    fn read(&mut self, tag: DiskOpTag, offset: u64, bytes: u64) {
         let end = offset + bytes;
         let request = self.begin(tag, false);
         let (mut pieces, mut at) = (Vec::with_capacity(1), offset);
@@ -183,7 +185,7 @@ impl ReplicaIoStateMachine {
         self.try_complete(request);
     }
 
-    fn write(&mut self, tag: IoTag, offset: u64, data: &Bytes, durable: bool) {
+    fn write(&mut self, tag: DiskOpTag, offset: u64, data: &Bytes, durable: bool) {
         let request = self.begin(tag, durable);
         let mut runs = zero_detection::runs(offset, data).peekable();
         let whole = runs.next_if(|run| run.range.len() == data.len());
@@ -291,7 +293,7 @@ impl ReplicaIoStateMachine {
         }
     }
 
-    fn status(&mut self, tag: IoTag, offset: u64, bytes: u64, extents_max: usize) {
+    fn status(&mut self, tag: DiskOpTag, offset: u64, bytes: u64, extents_max: usize) {
         let (mut at, end) = (offset, offset + bytes);
         let mut extents = Vec::new();
         while at < end && extents.len() < extents_max.max(1) {
@@ -299,7 +301,7 @@ impl ReplicaIoStateMachine {
             extents.push(DataOrHoleExtent { bytes, data });
             at += bytes;
         }
-        self.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Extents(extents)) });
+        self.done.push(DiskOpCompletion { tag, result: Ok(DiskOpOutput::Extents(extents)) });
     }
 
     /// Handles the result of a job.
@@ -363,7 +365,7 @@ impl ReplicaIoStateMachine {
             (None, Some(error)) => Err(error),
             (None, None) => Ok(pieces.map_or(DiskOpOutput::Done, DiskOpOutput::Read)),
         };
-        self.done.push(IoCompletion { tag, result });
+        self.done.push(DiskOpCompletion { tag, result });
     }
 
     /// Begins a sync if a request waits for one and none is in progress. Call this after all simultaneous requests have

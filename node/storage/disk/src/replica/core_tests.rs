@@ -27,7 +27,7 @@ struct ReplicaIoHarness {
     sync: Option<IoJobId>,
     next: u64,
     /// Unanswered requests, by tag.
-    pending: Vec<(IoTag, TrackedRequest)>,
+    pending: Vec<(DiskOpTag, TrackedDiskRequest)>,
     /// Per block: what it must hold in every read, if that is certain.
     acked: Vec<Option<u8>>,
     /// Per block: what it must hold after a power failure, if that is certain.
@@ -37,7 +37,7 @@ struct ReplicaIoHarness {
 }
 
 #[derive(Debug, Clone)]
-enum TrackedRequest {
+enum TrackedDiskRequest {
     /// Fills the blocks with `value`.
     Write { blocks: Range<usize>, value: u8, durable: bool },
     /// A copy of `acked` and `writes` from the time of the request.
@@ -65,15 +65,15 @@ impl ReplicaIoHarness {
 
     fn busy(&self, blocks: &Range<usize>) -> bool {
         self.pending.iter().any(|(_, request)| match request {
-            TrackedRequest::Write { blocks: other, .. } | TrackedRequest::Read { blocks: other } => {
+            TrackedDiskRequest::Write { blocks: other, .. } | TrackedDiskRequest::Read { blocks: other } => {
                 other.start < blocks.end && blocks.start < other.end
             }
-            TrackedRequest::Flush { .. } => false,
+            TrackedDiskRequest::Flush { .. } => false,
         })
     }
 
-    fn submit(&mut self, request: TrackedRequest, operation: DiskOp) {
-        let tag = IoTag(self.next);
+    fn submit(&mut self, request: TrackedDiskRequest, operation: DiskOp) {
+        let tag = DiskOpTag(self.next);
         self.next += 1;
         self.pending.push((tag, request));
         self.core.submit(tag, operation);
@@ -101,17 +101,20 @@ impl ReplicaIoHarness {
             self.persisted[block] = None;
             self.writes[block] += 1;
         }
-        self.submit(TrackedRequest::Write { blocks, value, durable }, operation);
+        self.submit(TrackedDiskRequest::Write { blocks, value, durable }, operation);
     }
 
     fn flush(&mut self) {
-        self.submit(TrackedRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() }, DiskOp::Flush);
+        self.submit(
+            TrackedDiskRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() },
+            DiskOp::Flush,
+        );
     }
 
     fn read(&mut self, blocks: Range<usize>) {
         if !blocks.is_empty() && !self.busy(&blocks) {
             let (offset, bytes) = (blocks.start as u64 * BLOCK, u32::try_from(blocks.len()).unwrap() * BLOCK_BYTES);
-            self.submit(TrackedRequest::Read { blocks }, DiskOp::Read { offset, bytes });
+            self.submit(TrackedDiskRequest::Read { blocks }, DiskOp::Read { offset, bytes });
         }
     }
 
@@ -155,7 +158,7 @@ impl ReplicaIoHarness {
 
     /// Updates the client's expectations from the completions.
     fn collect_completions(&mut self) {
-        for IoCompletion { tag, result } in std::mem::take(&mut self.core.done) {
+        for DiskOpCompletion { tag, result } in std::mem::take(&mut self.core.done) {
             let index = self.pending.iter().position(|(asked, _)| *asked == tag).expect("each ends once");
             let (_, request) = self.pending.swap_remove(index);
             let Ok(outcome) = result else {
@@ -163,7 +166,7 @@ impl ReplicaIoHarness {
                 continue;
             };
             match request {
-                TrackedRequest::Write { blocks, value, durable } => {
+                TrackedDiskRequest::Write { blocks, value, durable } => {
                     for block in blocks {
                         self.acked[block] = Some(value);
                         if durable {
@@ -171,7 +174,7 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedRequest::Flush { acked, writes } => {
+                TrackedDiskRequest::Flush { acked, writes } => {
                     for (block, acked) in acked.into_iter().enumerate() {
                         // Unless it was written again since, in which case either is right.
                         if acked.is_some() && self.writes[block] == writes[block] {
@@ -179,7 +182,7 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedRequest::Read { blocks } => {
+                TrackedDiskRequest::Read { blocks } => {
                     let DiskOpOutput::Read(pieces) = outcome else { panic!("a read returns data") };
                     let bytes = ReadSegment::concat(&pieces);
                     for (block, chunk) in blocks.zip(bytes.chunks(BLOCK_BYTES as usize)) {
@@ -345,7 +348,7 @@ fn concurrent_flushes_share_one_sync() {
     harness.write(0..1, 1, false, 3);
     harness.step(0);
     for tag in 0..10 {
-        harness.core.submit(IoTag(100 + tag), DiskOp::Flush);
+        harness.core.submit(DiskOpTag(100 + tag), DiskOp::Flush);
     }
     harness.core.sync();
     let syncs = harness.core.todo.iter().filter(|job| matches!(job.op, FileOp::Sync)).count();
@@ -359,7 +362,7 @@ fn write_during_hole_punch_stays_allocated() {
         harness.write(0..4, 7, false, 3);
         harness.drain();
         let submit = |harness: &mut ReplicaIoHarness, tag, operation| {
-            harness.core.submit(IoTag(tag), operation);
+            harness.core.submit(DiskOpTag(tag), operation);
             harness.take_jobs();
         };
         submit(&mut harness, 100, DiskOp::Trim { offset: 0, bytes: 4 * BLOCK, durable: false });
@@ -383,13 +386,13 @@ fn zeros_over_a_hole_are_no_work_and_stay_a_hole() {
         DiskOp::Trim { offset: 512, bytes: 8192, durable: false },
         DiskOp::Read { offset: 0, bytes: 65536 },
     ] {
-        harness.core.submit(IoTag(1), operation);
+        harness.core.submit(DiskOpTag(1), operation);
         assert!(harness.core.todo.is_empty());
-        assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(_), .. })));
+        assert!(matches!(harness.core.done.pop(), Some(DiskOpCompletion { result: Ok(_), .. })));
     }
     // Data with zeros in it: the zeros are left out.
     let data = [vec![1; 4096], vec![0; 8192], vec![2; 4096]].concat();
-    harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: data.into(), durable: false });
+    harness.core.submit(DiskOpTag(1), DiskOp::Write { offset: 0, data: data.into(), durable: false });
     assert_eq!(harness.core.todo.len(), 2);
     assert_eq!(harness.core.map.run(BLOCK, SIZE), (2 * BLOCK, false));
 }
@@ -399,7 +402,7 @@ fn without_zero_range_zeros_are_written_or_rejected() {
     let mut harness = ReplicaIoHarness::new();
     let zeroes =
         |fast_only| DiskOp::WriteZeroes { offset: 0, bytes: SIZE, may_punch: false, fast_only, durable: false };
-    harness.core.submit(IoTag(1), zeroes(false));
+    harness.core.submit(DiskOpTag(1), zeroes(false));
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(job.op, FileOp::Zero { .. }));
 
@@ -408,19 +411,19 @@ fn without_zero_range_zeros_are_written_or_rejected() {
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(&job.op, FileOp::Write { data, .. } if data.len() as u64 == SIZE));
     harness.core.on_job_done(job.finish(Ok(())));
-    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(DiskOpOutput::Done), .. })));
+    assert!(matches!(harness.core.done.pop(), Some(DiskOpCompletion { result: Ok(DiskOpOutput::Done), .. })));
 
-    harness.core.submit(IoTag(2), zeroes(true));
-    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NotFast), .. })));
+    harness.core.submit(DiskOpTag(2), zeroes(true));
+    assert!(matches!(harness.core.done.pop(), Some(DiskOpCompletion { result: Err(DiskError::NotFast), .. })));
 }
 
 #[test]
 fn full_pool_does_not_fail_the_replica() {
     let mut harness = ReplicaIoHarness::new();
-    harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
+    harness.core.submit(DiskOpTag(1), DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
     let job = harness.core.todo.pop_front().unwrap();
     harness.core.on_job_done(job.finish(Err(Errno::NOSPC)));
-    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NoSpace { .. }), .. })));
+    assert!(matches!(harness.core.done.pop(), Some(DiskOpCompletion { result: Err(DiskError::NoSpace { .. }), .. })));
     harness.core.sync();
     assert!(harness.core.todo.is_empty(), "nothing to make durable");
     assert_eq!(harness.core.failed(), None);
@@ -438,8 +441,8 @@ fn out_of_range_operations_are_rejected() {
         DiskOp::WriteZeroes { offset: 0, bytes: SIZE + 512, may_punch: true, fast_only: false, durable: false },
         DiskOp::BlockStatus { offset: SIZE, bytes: 512, extents_max: 1 },
     ] {
-        core.submit(IoTag(1), operation);
-        assert!(matches!(core.done.pop(), Some(IoCompletion { result: Err(DiskError::OutOfRange { .. }), .. })));
+        core.submit(DiskOpTag(1), operation);
+        assert!(matches!(core.done.pop(), Some(DiskOpCompletion { result: Err(DiskError::OutOfRange { .. }), .. })));
     }
     assert!(core.todo.is_empty());
 }

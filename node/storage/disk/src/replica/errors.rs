@@ -8,7 +8,7 @@ use std::{
 use rustix::io::Errno;
 
 use super::pool::{NAME_BYTES_MAX, VOLUME_BYTES_MAX};
-use crate::disk::BLOCK_BYTES;
+use crate::block_backend::BLOCK_BYTES;
 
 /// The directory cannot be a pool.
 #[derive(Debug, thiserror::Error)]

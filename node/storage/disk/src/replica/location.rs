@@ -11,7 +11,7 @@ use super::{
     errors::ReplicaOpenError,
     pool::{NAME_BYTES_MAX, Pool, VOLUME_BYTES_MAX},
 };
-use crate::{disk::BLOCK_BYTES, engine::ReplicaDataFile};
+use crate::{block_backend::BLOCK_BYTES, engine::ReplicaDataFile};
 
 /// Name of the file with its data.
 pub(super) const DATA: &str = "data";

@@ -1,7 +1,7 @@
 //! One copy of a volume on this node: a sparse file in a pool's directory.
 //!
 //! [`Pool`] is the directory. It creates, finds, grows and removes replicas, in steps that a crash cannot leave half
-//! done. [`Replica`] is an open one: a [`Disk`] whose file is locked against all other openers. It belongs to the
+//! done. [`Replica`] is an open one: a [`BlockBackend`] whose file is locked against all other openers. It belongs to the
 //! server or the mirror of the volume and ends when dropped; the lock is released when the last write in flight has
 //! ended.
 //!
@@ -36,8 +36,8 @@ pub use self::{
 };
 use crate::{
     allocation_map::AllocationMap,
+    block_backend::{BlockBackend, DiskOp, DiskOpCompletion, DiskOpTag},
     buffer_pool::BufferPool,
-    disk::{Disk, DiskOp, IoCompletion, IoTag},
     engine::{
         self, FileOp, IoEngine, IoEngineKind, IoJob, IoJobResult, NowaitIoResult, ReplicaDataFile, read_nowait,
         write_nowait,
@@ -150,7 +150,7 @@ impl Replica {
     }
 }
 
-impl Disk for Replica {
+impl BlockBackend for Replica {
     fn size(&self) -> u64 {
         self.size
     }
@@ -170,11 +170,11 @@ impl Disk for Replica {
         true
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         self.core.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         loop {
             self.start_jobs();
             if let Poll::Ready(jobs) = self.clones.poll(cx) {
@@ -213,7 +213,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::disk::{DiskError, perform};
+    use crate::block_backend::{DiskError, perform};
 
     const SIZE: u64 = 1 << 20;
 

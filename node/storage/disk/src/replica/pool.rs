@@ -34,7 +34,7 @@ use super::{
     location::{DATA, ReplicaLocation, failure_reason, is_valid_name, is_valid_size},
     sidecar::write_new,
 };
-use crate::{disk::BLOCK_BYTES, engine::IoEngineKind, faults::PoolFaultInjector};
+use crate::{block_backend::BLOCK_BYTES, engine::IoEngineKind, faults::PoolFaultInjector};
 
 /// Size of the largest volume, in bytes. A file system may have a smaller limit for one file: for ext4 it is one block
 /// less, see [`PoolSpace::file_max`].
@@ -357,7 +357,7 @@ impl Pool {
     }
 
     /// Extends the replica `name` to `size` bytes; the new part is a hole. If it is open, its user finds the new size with
-    /// [`Disk::refresh_size`](crate::Disk::refresh_size). A replica that has this size already is left unchanged.
+    /// [`BlockBackend::refresh_size`](crate::BlockBackend::refresh_size). A replica that has this size already is left unchanged.
     ///
     /// # Errors
     /// See [`ReplicaGrowError`].

@@ -1,7 +1,7 @@
 //! Applies incremental images to a disk.
 
 use bytes::Bytes;
-use pollux_disk::{Disk, DiskOp, perform};
+use pollux_disk::{BlockBackend, DiskOp, perform};
 use tokio::sync::watch;
 
 use super::{
@@ -24,7 +24,7 @@ const ZEROS_MAX: u64 = 1 << 30;
 ///
 /// # Errors
 /// See [`ImageConvertError`].
-pub async fn apply<D: Disk + ?Sized>(
+pub async fn apply<D: BlockBackend + ?Sized>(
     changes: &IncrementalImage,
     volume: &mut D,
     data_max: u64,
@@ -63,7 +63,10 @@ pub async fn apply<D: Disk + ?Sized>(
 }
 
 /// Makes a range read as zeros.
-async fn zero_range<D: Disk + ?Sized>(volume: &mut D, (offset, bytes): (u64, u64)) -> Result<(), ImageConvertError> {
+async fn zero_range<D: BlockBackend + ?Sized>(
+    volume: &mut D,
+    (offset, bytes): (u64, u64),
+) -> Result<(), ImageConvertError> {
     if bytes > 0 {
         let zeros = DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable: false };
         perform(volume, zeros).await?;
@@ -79,7 +82,7 @@ fn truncate(content: Bytes, bytes: u64) -> Bytes {
 ///
 /// # Errors
 /// It is another disk: the first of them does not belong to the image to which it was applied, or a file is damaged.
-pub async fn verify_restore<D: Disk + ?Sized>(
+pub async fn verify_restore<D: BlockBackend + ?Sized>(
     volume: &mut D,
     all: &[IncrementalImage],
     progress: &watch::Sender<ImageConvertProgress>,
@@ -93,7 +96,7 @@ pub async fn verify_restore<D: Disk + ?Sized>(
     }
 }
 
-async fn digest<D: Disk + ?Sized>(
+async fn digest<D: BlockBackend + ?Sized>(
     disk: &mut D,
     progress: &watch::Sender<ImageConvertProgress>,
 ) -> Result<Digest, ImageConvertError> {

@@ -1,7 +1,7 @@
 //! Reads a disk sequentially, skipping holes, and computes the digest of its content.
 
 use aws_lc_rs::digest::{Context, SHA256};
-use pollux_disk::{Disk, ReadSegment};
+use pollux_disk::{BlockBackend, ReadSegment};
 
 use super::metadata::Digest;
 use crate::{convert::ImageConvertError, qcow2::CLUSTER};
@@ -16,7 +16,7 @@ const ZEROS: &[u8] = &[0; CLUSTER_LENGTH];
 type SparseReadResult = Result<Option<Vec<u8>>, ImageConvertError>;
 
 /// The [`CHUNK`] bytes from `at` on, with zeros beyond the end at `size`; `None` if there is no data.
-pub(super) async fn read_chunk<D: Disk + ?Sized>(disk: &mut D, size: u64, at: u64) -> SparseReadResult {
+pub(super) async fn read_chunk<D: BlockBackend + ?Sized>(disk: &mut D, size: u64, at: u64) -> SparseReadResult {
     let end = (at + CHUNK).min(size);
     if at >= end {
         return Ok(None);
@@ -29,7 +29,7 @@ pub(super) async fn read_chunk<D: Disk + ?Sized>(disk: &mut D, size: u64, at: u6
 }
 
 /// Reads part of a disk; `None` if there is no data.
-pub(super) async fn read_data<D: Disk + ?Sized>(disk: &mut D, offset: u64, bytes: u64) -> SparseReadResult {
+pub(super) async fn read_data<D: BlockBackend + ?Sized>(disk: &mut D, offset: u64, bytes: u64) -> SparseReadResult {
     let pieces = pollux_disk::read(disk, offset, u32::try_from(bytes).unwrap_or(u32::MAX)).await?;
     Ok(pieces.iter().any(|piece| matches!(piece, ReadSegment::Data(_))).then(|| ReadSegment::concat(&pieces)))
 }

@@ -3,7 +3,7 @@
 use std::{fs::File, sync::Arc};
 
 use bytes::Bytes;
-use pollux_disk::{Disk, DiskOp, perform};
+use pollux_disk::{BlockBackend, DiskOp, perform};
 use tokio::sync::watch;
 
 use super::{
@@ -33,7 +33,7 @@ type SizedDisk<'a, D> = (&'a mut D, u64);
 ///
 /// # Errors
 /// See [`ImageConvertError`].
-pub async fn export_changes<D: Disk + ?Sized>(
+pub async fn export_changes<D: BlockBackend + ?Sized>(
     (now, size): SizedDisk<'_, D>,
     (before, size_before): SizedDisk<'_, D>,
     since: &str,

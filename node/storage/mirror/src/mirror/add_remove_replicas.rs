@@ -15,7 +15,7 @@ use super::{
 use crate::{
     bitmap::VolumeChunkSet,
     inputs_and_effects::{MirrorEffect, MirrorStopReason},
-    request::{ReplicaFailure, ReplicaOp, ReplicaOpTag},
+    request::{ReplicaOp, ReplicaOpError, ReplicaOpTag},
 };
 
 /// Maximum number of runs in a bitmap. A run takes at most ten bytes, and a control message at most one megabyte.
@@ -32,7 +32,7 @@ impl Mirror {
     /// Treats the replica like a failed one, except that it does not catch up again.
     pub(super) fn release(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
         if self.peers.contains_key(&replica) {
-            self.fail_replica(replica, &ReplicaFailure::Io("it is being removed".to_string()), fx);
+            self.fail_replica(replica, &ReplicaOpError::Io("it is being removed".to_string()), fx);
             // The last healthy replica stays.
             if !self.is_healthy(replica) {
                 self.released.insert(replica);
@@ -50,7 +50,7 @@ impl Mirror {
             if core::mem::replace(&mut peer.state, ReplicaSyncState::Out) != ReplicaSyncState::Out {
                 fx.push(MirrorEffect::Disconnect { replica });
             }
-            self.abort_ops(replica, &ReplicaFailure::Io("it was removed from the volume".to_string()), fx);
+            self.abort_ops(replica, &ReplicaOpError::Io("it was removed from the volume".to_string()), fx);
             self.peers.remove(&replica);
         }
         self.released.remove(&replica);
@@ -113,7 +113,7 @@ impl Mirror {
     pub(super) fn on_bitmap_stored(
         &mut self,
         tag: ReplicaOpTag,
-        failure: Option<&ReplicaFailure>,
+        failure: Option<&ReplicaOpError>,
         fx: &mut Vec<MirrorEffect>,
     ) {
         let Some((member, outside)) = self.bitmap_updates.remove(&tag) else { return };

@@ -19,7 +19,7 @@ use crate::{
     bitmap::{DIRTY_CHUNK_BYTES, ExtentSet},
     inputs_and_effects::{MirrorEffect, ReplicaCompareError},
     range_locks::overlap,
-    request::{Digest, HashAlgorithm, ReplicaOp, ReplicaOpTag},
+    request::{DiskRangeDigest, RangeDigestAlgorithm, ReplicaOp, ReplicaOpTag},
 };
 
 /// Time without progress after which writes to a busy chunk are blocked, in milliseconds.
@@ -70,7 +70,7 @@ struct ReplicaDigestRound {
     range: Range<u64>,
     /// Once this is empty, the piece may be written again.
     pending: BTreeSet<ReplicaOpTag>,
-    digests: BTreeMap<ReplicaId, Digest>,
+    digests: BTreeMap<ReplicaId, DiskRangeDigest>,
 }
 
 impl Mirror {
@@ -107,7 +107,7 @@ impl Mirror {
     }
 
     /// Digests that are requested from here on are of this kind.
-    pub fn set_hash(&mut self, hash: HashAlgorithm) {
+    pub fn set_hash(&mut self, hash: RangeDigestAlgorithm) {
         self.hash = hash;
     }
 
@@ -272,7 +272,7 @@ impl Mirror {
     }
 
     /// A replica has sent a digest.
-    pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: Digest, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: DiskRangeDigest, fx: &mut Vec<MirrorEffect>) {
         if let Some(&PendingReplicaOp { replica, purpose, .. }) = self.pending.get(&tag)
             && matches!(purpose, ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached)
         {
@@ -286,7 +286,7 @@ impl Mirror {
         &mut self,
         replica: ReplicaId,
         tag: ReplicaOpTag,
-        digest: Option<Digest>,
+        digest: Option<DiskRangeDigest>,
         fx: &mut Vec<MirrorEffect>,
     ) {
         let mut rounds = self.comparison.iter_mut().flat_map(|comparison| &mut comparison.rounds);
@@ -337,7 +337,7 @@ impl Mirror {
         &mut self,
         range: Range<u64>,
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
-        digest: Option<Digest>,
+        digest: Option<DiskRangeDigest>,
         fx: &mut Vec<MirrorEffect>,
     ) {
         self.unblock_writes();

@@ -9,7 +9,7 @@ use core::ops::Range;
 use pollux_wire::id::ReplicaId;
 
 use super::{
-    InternalFlush, Mirror, MirrorLimits, ReplicaOpPurpose,
+    Mirror, MirrorInitiatedFlush, MirrorLimits, ReplicaOpPurpose,
     in_sync_set::ReplicaSyncState::{Failing, Joining, Member, Out, Recording, Resyncing},
     in_sync_set::{InSyncJoinStep, MirrorPeer},
 };
@@ -18,7 +18,7 @@ use crate::{
     bitmap::ExtentSet,
     inputs_and_effects::MirrorEffect,
     range_locks::{ByteRangeSet, overlap},
-    request::{GuestIoId, GuestIoKind, GuestIoRequest, ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult},
+    request::{GuestIoId, GuestIoKind, GuestIoRequest, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult},
 };
 
 /// An extent settles if nothing was written anywhere for this long, in milliseconds, so that a crash of an idle guest
@@ -47,7 +47,7 @@ pub(super) struct InFlightMirrorIo {
 enum ReplicaOpState {
     Pending,
     Done,
-    Failed(ReplicaFailure),
+    Failed(ReplicaOpError),
 }
 
 impl InFlightMirrorIo {
@@ -60,7 +60,7 @@ impl InFlightMirrorIo {
 impl Mirror {
     pub(super) fn request(&mut self, request: GuestIoRequest, fx: &mut Vec<MirrorEffect>) {
         if request.range.end > self.size || request.range.start > request.range.end {
-            let result = Err(ReplicaFailure::Io("the range is outside the volume".into()));
+            let result = Err(ReplicaOpError::Io("the range is outside the volume".into()));
             fx.push(MirrorEffect::Reply { request: request.id, result });
             return;
         }
@@ -223,7 +223,7 @@ impl Mirror {
     }
 
     /// A replica has answered its part of a request.
-    pub(super) fn on_op_done(&mut self, id: GuestIoId, replica: ReplicaId, outcome: Result<(), ReplicaFailure>) {
+    pub(super) fn on_op_done(&mut self, id: GuestIoId, replica: ReplicaId, outcome: Result<(), ReplicaOpError>) {
         let Some(open) = self.in_flight.get_mut(&id) else { return };
         if outcome.is_err()
             && open.request.kind.is_write()
@@ -249,7 +249,7 @@ impl Mirror {
         for (id, open) in &mut self.in_flight {
             if open.request.kind.is_write() && open.parts.get(&replica) == Some(&ReplicaOpState::Done) {
                 in_time &= open.result != Some(Ok(()));
-                open.parts.insert(replica, ReplicaOpState::Failed(ReplicaFailure::Io("its host has rebooted".into())));
+                open.parts.insert(replica, ReplicaOpState::Failed(ReplicaOpError::Io("its host has rebooted".into())));
                 self.touched.push(*id);
             }
         }
@@ -302,7 +302,7 @@ impl Mirror {
             Some(ReplicaOpState::Failed(failure)) => Some(failure.clone()),
             _ => None,
         });
-        Some(Err(reason.unwrap_or_else(|| ReplicaFailure::Io("no replica of the volume can be reached".into()))))
+        Some(Err(reason.unwrap_or_else(|| ReplicaOpError::Io("no replica of the volume can be reached".into()))))
     }
 
     /// Tries the next replica until the read succeeds.
@@ -321,7 +321,7 @@ impl Mirror {
                 ReplicaOpState::Failed(failure) => Some(failure.clone()),
                 ReplicaOpState::Pending | ReplicaOpState::Done => None,
             });
-            return Some(Err(failures.unwrap_or_else(|| ReplicaFailure::Io("no replica can be read".into()))));
+            return Some(Err(failures.unwrap_or_else(|| ReplicaOpError::Io("no replica can be read".into()))));
         };
         self.submit(next, ReplicaOpPurpose::Request(id), ReplicaOp::Read, range, fx);
         if let Some(open) = self.in_flight.get_mut(&id) {
@@ -395,7 +395,7 @@ impl Mirror {
             }
         }
         for id in too_late {
-            let failure = ReplicaFailure::Io("a write failed while it was joining the in-sync set".into());
+            let failure = ReplicaOpError::Io("a write failed while it was joining the in-sync set".into());
             self.fail_replica(id, &failure, fx);
         }
     }
@@ -432,7 +432,7 @@ impl Mirror {
         let replicas = self.flush_targets();
         let ask = |id: &ReplicaId| self.submit(*id, ReplicaOpPurpose::InternalFlush, ReplicaOp::Flush, 0..0, fx);
         let pending = replicas.iter().map(ask).collect();
-        self.flush = Some(InternalFlush { covers, keep, replicas, pending });
+        self.flush = Some(MirrorInitiatedFlush { covers, keep, replicas, pending });
     }
 
     pub(super) fn on_flush_done(&mut self, tag: ReplicaOpTag, ok: bool, fx: &mut Vec<MirrorEffect>) {
@@ -440,7 +440,7 @@ impl Mirror {
         if !flush.pending.remove(&tag) || (ok && !flush.pending.is_empty()) {
             return;
         }
-        let Some(InternalFlush { covers, keep, replicas, .. }) = self.flush.take() else { return };
+        let Some(MirrorInitiatedFlush { covers, keep, replicas, .. }) = self.flush.take() else { return };
         self.freed = true;
         self.flush_failed = !ok;
         if !ok {
@@ -484,20 +484,20 @@ impl Mirror {
     pub(super) fn tick(&mut self, fx: &mut Vec<MirrorEffect>) {
         // One at a time: the first replica may be the reason why another one is late.
         if let Some((replica, waited)) = self.slowest_replica() {
-            self.fail_replica(replica, &ReplicaFailure::Timeout(waited), fx);
+            self.fail_replica(replica, &ReplicaOpError::Timeout(waited), fx);
         }
         let held = |since: Millis| self.now.saturating_sub(since) >= self.limits.io_timeout_ms;
         let open = self.in_flight.iter().filter(|(_, open)| open.result.is_none() && held(open.since));
         let late: Vec<GuestIoId> = open.map(|(id, _)| *id).collect();
         for id in late {
-            self.reply(id, Err(ReplicaFailure::Timeout(self.limits.io_timeout_ms)), fx);
+            self.reply(id, Err(ReplicaOpError::Timeout(self.limits.io_timeout_ms)), fx);
             self.touched.push(id);
         }
         let timeout_ms = self.limits.io_timeout_ms;
         self.waiting.retain(|(request, since)| {
             let late = self.now.saturating_sub(*since) >= timeout_ms;
             if late {
-                fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaFailure::Timeout(timeout_ms)) });
+                fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaOpError::Timeout(timeout_ms)) });
             }
             !late
         });
@@ -556,7 +556,7 @@ impl Mirror {
         let begun = open.into_values().filter(|open| open.result.is_none()).map(|open| open.request.id);
         let waiting = core::mem::take(&mut self.waiting);
         for request in begun.chain(waiting.into_iter().map(|(request, _)| request.id)) {
-            fx.push(MirrorEffect::Reply { request, result: Err(ReplicaFailure::Fenced) });
+            fx.push(MirrorEffect::Reply { request, result: Err(ReplicaOpError::Fenced) });
         }
         self.pending.clear();
         self.copies.clear();

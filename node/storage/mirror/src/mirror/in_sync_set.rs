@@ -13,7 +13,7 @@ use super::{Mirror, ReplicaOpPurpose};
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
     inputs_and_effects::{MirrorEffect, MirrorStopReason},
-    request::{ReplicaFailure, ReplicaOp, ReplicaOpTag},
+    request::{ReplicaOp, ReplicaOpError, ReplicaOpTag},
 };
 
 /// The mirror's view of a replica.
@@ -71,7 +71,7 @@ impl MirrorPeer {
 
 impl Mirror {
     pub(super) fn on_disconnect(&mut self, replica: ReplicaId, reason: &str, fx: &mut Vec<MirrorEffect>) {
-        let failure = ReplicaFailure::Io(reason.to_string());
+        let failure = ReplicaOpError::Io(reason.to_string());
         self.fail_replica(replica, &failure, fx);
         // Also for the last one, which stays in the set.
         self.abort_ops(replica, &failure, fx);
@@ -81,7 +81,7 @@ impl Mirror {
     /// authoritative if the authority were lost.
     pub(super) fn evict_diverged(&mut self, fx: &mut Vec<MirrorEffect>) {
         for replica in self.replicas_where(|peer| peer.state == Member && !peer.missing.is_empty()) {
-            let failure = ReplicaFailure::Io("requests were in flight when the volume was last in use".into());
+            let failure = ReplicaOpError::Io("requests were in flight when the volume was last in use".into());
             self.fail_replica(replica, &failure, fx);
         }
     }
@@ -96,7 +96,7 @@ impl Mirror {
     }
 
     /// A replica has failed to carry out a request.
-    pub(super) fn fail_replica(&mut self, replica: ReplicaId, failure: &ReplicaFailure, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn fail_replica(&mut self, replica: ReplicaId, failure: &ReplicaOpError, fx: &mut Vec<MirrorEffect>) {
         let survivors: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(|id| *id != replica).collect();
         let complete = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.is_empty());
         let survived = survivors.iter().any(complete);
@@ -133,7 +133,7 @@ impl Mirror {
     }
 
     /// Fails all requests to a replica, and records the data that it lacks as a result.
-    pub(super) fn abort_ops(&mut self, replica: ReplicaId, failure: &ReplicaFailure, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn abort_ops(&mut self, replica: ReplicaId, failure: &ReplicaOpError, fx: &mut Vec<MirrorEffect>) {
         let of_it = self.pending.iter().filter(|(_, asked)| asked.replica == replica);
         let tags: Vec<(ReplicaOpTag, ReplicaOpPurpose)> = of_it.map(|(tag, asked)| (*tag, asked.purpose)).collect();
         for (tag, purpose) in tags {
@@ -216,14 +216,14 @@ impl Mirror {
                     peer.state = Out;
                     peer.missing.union(&hot);
                     fx.push(MirrorEffect::Disconnect { replica });
-                    self.abort_ops(replica, &ReplicaFailure::Io("it was removed from the in-sync set".into()), fx);
+                    self.abort_ops(replica, &ReplicaOpError::Io("it was removed from the in-sync set".into()), fx);
                 }
                 // Another node took it into the set before it was complete.
                 (Out | Recording { .. } | Resyncing | Joining(_), true) => {
                     let reason = "it joined the in-sync set before it had all data";
                     peer.state = Failing { reason: reason.into() };
                     fx.push(MirrorEffect::Disconnect { replica });
-                    self.abort_ops(replica, &ReplicaFailure::Io(reason.into()), fx);
+                    self.abort_ops(replica, &ReplicaOpError::Io(reason.into()), fx);
                 }
                 (Member | Failing { .. }, true) | (Out | Recording { .. } | Resyncing | Joining(_), false) => {}
             }

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     handover_seal::MirrorHandoverSeal,
     inputs_and_effects::{MirrorEffect, MirrorInput},
-    request::ReplicaFailure,
+    request::ReplicaOpError,
 };
 
 impl Mirror {
@@ -71,13 +71,13 @@ impl Mirror {
                 peer.state = Out;
             }
             fx.push(MirrorEffect::Disconnect { replica });
-            self.abort_ops(replica, &ReplicaFailure::Io("the guest is stopping on this node".to_string()), fx);
+            self.abort_ops(replica, &ReplicaOpError::Io("the guest is stopping on this node".to_string()), fx);
         }
     }
 
     /// All other requests to members count as failed. If the mirror is sealed, none of them changes data.
     fn abort_all_ops(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let ended = ReplicaFailure::Io("the guest was about to resume on another node".to_string());
+        let ended = ReplicaOpError::Io("the guest was about to resume on another node".to_string());
         let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
         all.into_iter().for_each(|replica| self.abort_ops(replica, &ended, fx));
     }
@@ -90,7 +90,7 @@ impl Mirror {
         self.stop_comparing();
         self.drop_non_members(fx);
         for replica in self.replicas_where(|peer| matches!(peer.state, Joining(_))) {
-            let failure = ReplicaFailure::Io("its session ended while it was joining the in-sync set".to_string());
+            let failure = ReplicaOpError::Io("its session ended while it was joining the in-sync set".to_string());
             self.fail_replica(replica, &failure, fx);
         }
         self.abort_all_ops(fx);

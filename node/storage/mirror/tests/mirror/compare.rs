@@ -6,15 +6,15 @@ use std::{
 };
 
 use pollux_mirror::{
-    DIRTY_CHUNK_BYTES, Digest, EXTENT_BYTES, GuestIoId, GuestIoKind, HashAlgorithm, MirrorEffect, MirrorInput,
-    MirrorLimits, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
+    DIRTY_CHUNK_BYTES, DiskRangeDigest, EXTENT_BYTES, GuestIoId, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits,
+    RangeDigestAlgorithm, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
 };
 use pollux_wire::id::ReplicaId;
 
 use crate::harness::*;
 
 const COPY: u64 = 512 * 1024;
-const DIGEST: ReplicaOp = ReplicaOp::Digest(HashAlgorithm::Blake3);
+const DIGEST: ReplicaOp = ReplicaOp::Digest(RangeDigestAlgorithm::Blake3);
 
 type CompareResult = Result<BTreeSet<ReplicaId>, ReplicaCompareError>;
 
@@ -28,7 +28,7 @@ impl MirrorHarness {
     fn send_digest(&mut self, replica: ReplicaId, what: u8) -> Range<u64> {
         let asked = self.pending.iter().position(|(target, _, op, _)| *target == replica && *op == DIGEST);
         let (_, tag, _, range) = self.pending.remove(asked.expect("it is asked for a digest"));
-        self.send(MirrorInput::Digest { tag, digest: Digest([what; 32]) });
+        self.send(MirrorInput::Digest { tag, digest: DiskRangeDigest([what; 32]) });
         range
     }
 
@@ -208,7 +208,7 @@ impl AlwaysWritingGuest {
             let since = *self.digests.entry(tag).or_insert(self.harness.now);
             if digest_ms.is_some_and(|takes| self.harness.now - since >= takes) {
                 self.harness.pending.retain(|asked| asked.1 != tag);
-                self.harness.send(MirrorInput::Digest { tag, digest: Digest([7; 32]) });
+                self.harness.send(MirrorInput::Digest { tag, digest: DiskRangeDigest([7; 32]) });
             }
         }
         for id in self.outstanding.extract_if(.., |id| self.harness.replies.contains_key(&*id)) {

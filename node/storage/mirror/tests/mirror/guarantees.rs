@@ -1,7 +1,7 @@
 //! One test for each guarantee of the mirror.
 
 use pollux_mirror::{
-    DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits, ReplicaFailure, ReplicaOp,
+    DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits, ReplicaOp, ReplicaOpError,
     VolumeChunkSet,
 };
 
@@ -41,8 +41,8 @@ fn write_is_acknowledged_only_after_failed_replica_is_evicted() {
 fn last_replica_stays_and_request_fails() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     let write = harness.write(0..4_096);
-    harness.complete_all(R1, &Err(ReplicaFailure::NoSpace));
-    assert_eq!(harness.replies[&write], Err(ReplicaFailure::NoSpace));
+    harness.complete_all(R1, &Err(ReplicaOpError::NoSpace));
+    assert_eq!(harness.replies[&write], Err(ReplicaOpError::NoSpace));
     assert!(harness.effects.is_empty(), "{:?}", harness.effects);
     let again = harness.write(0..4_096);
     harness.succeed(&[R1]);
@@ -144,7 +144,7 @@ fn rebooted_host_loses_unflushed_writes() {
     harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
     let late = harness.write(0..4_096);
-    assert_eq!(harness.replies[&late], Err(ReplicaFailure::Fenced));
+    assert_eq!(harness.replies[&late], Err(ReplicaOpError::Fenced));
 }
 
 #[test]
@@ -182,15 +182,15 @@ fn redundant_flush_skips_the_replicas() {
 fn newer_generation_fences_the_mirror() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
-    harness.complete_all(R1, &Err(ReplicaFailure::Fenced));
-    assert_eq!(harness.replies[&write], Err(ReplicaFailure::Fenced));
+    harness.complete_all(R1, &Err(ReplicaOpError::Fenced));
+    assert_eq!(harness.replies[&write], Err(ReplicaOpError::Fenced));
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]));
 
     // The log reports the new generation before a replica does.
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
     harness.send(MirrorInput::Fenced);
-    assert_eq!(harness.replies[&write], Err(ReplicaFailure::Fenced));
+    assert_eq!(harness.replies[&write], Err(ReplicaOpError::Fenced));
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]));
 }
 
@@ -203,7 +203,7 @@ fn stalled_requests_time_out() {
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     harness.wait(MirrorLimits::default().io_timeout_ms);
     for request in [write, behind] {
-        assert!(matches!(harness.replies[&request], Err(ReplicaFailure::Timeout(_))), "{:?}", harness.replies);
+        assert!(matches!(harness.replies[&request], Err(ReplicaOpError::Timeout(_))), "{:?}", harness.replies);
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use pollux_mirror::{
     EXTENT_BYTES, ExtentSet, GuestIoId, GuestIoKind, GuestIoRequest, Mirror, MirrorEffect, MirrorInput, MirrorLimits,
-    ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult, VolumeChunkSet, WriteKind,
+    ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, VolumeChunkSet, WriteKind,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -79,7 +79,7 @@ impl MirrorHarness {
     }
 
     /// Completes all requests to `replica` with this outcome, including follow-up requests.
-    pub(crate) fn complete_all(&mut self, replica: ReplicaId, outcome: &Result<(), ReplicaFailure>) {
+    pub(crate) fn complete_all(&mut self, replica: ReplicaId, outcome: &Result<(), ReplicaOpError>) {
         while let Some(at) = self.pending.iter().position(|(target, ..)| *target == replica) {
             let (_, tag, ..) = self.pending.remove(at);
             self.send(MirrorInput::Done { tag, outcome: outcome.clone() });
@@ -136,8 +136,8 @@ impl MirrorHarness {
     }
 }
 
-pub(crate) fn io_failure() -> Result<(), ReplicaFailure> {
-    Err(ReplicaFailure::Io("the disk is broken".into()))
+pub(crate) fn io_failure() -> Result<(), ReplicaOpError> {
+    Err(ReplicaOpError::Io("the disk is broken".into()))
 }
 
 pub(crate) fn is_write(op: &ReplicaOp) -> bool {

@@ -1,14 +1,14 @@
 //! Initialises a volume for the variables of a VM's firmware.
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, ReadSegment, perform, read};
+use pollux_disk::{BLOCK_BYTES, BlockBackend, DiskError, DiskOp, ReadSegment, perform, read};
 
 /// A write of this size in bytes is atomic.
 const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// The volume cannot hold the firmware's variables.
 #[derive(Debug, thiserror::Error)]
-pub enum FlashInitError {
+pub enum NvramInitError {
     /// It is too small.
     #[error("it has {has} bytes, but the firmware variables need {needs}; grow it")]
     TooSmall {
@@ -31,17 +31,17 @@ pub enum FlashInitError {
 /// the variables of a new machine; `is_valid` recognises variables of a firmware.
 ///
 /// # Errors
-/// See [`FlashInitError`].
+/// See [`NvramInitError`].
 pub async fn prepare(
-    disk: &mut impl Disk,
+    disk: &mut impl BlockBackend,
     template: &Bytes,
     is_valid: impl Fn(&[u8]) -> bool,
-) -> Result<Vec<u8>, FlashInitError> {
+) -> Result<Vec<u8>, NvramInitError> {
     let (has, needs) = (disk.size(), template.len() as u64);
     if has < needs {
-        return Err(FlashInitError::TooSmall { has, needs });
+        return Err(NvramInitError::TooSmall { has, needs });
     }
-    let bytes = u32::try_from(needs).map_err(|_| FlashInitError::ForeignData)?;
+    let bytes = u32::try_from(needs).map_err(|_| NvramInitError::ForeignData)?;
     let content = ReadSegment::concat(&read(disk, 0, bytes).await?);
     if is_new(&content, template) {
         // The beginning identifies the content, so it is written last: a disk that is only half initialised is
@@ -54,7 +54,7 @@ pub async fn prepare(
         }
         return Ok(template.to_vec());
     }
-    if is_valid(&content) { Ok(content) } else { Err(FlashInitError::ForeignData) }
+    if is_valid(&content) { Ok(content) } else { Err(NvramInitError::ForeignData) }
 }
 
 /// True for zeros only, or a partly written template.

@@ -3,7 +3,7 @@
 //! QEMU stalls the whole guest while it writes through to flash; it neither retries a failed write nor reports it to
 //! the guest. So no write is held for long (safety rule 16): if the backing disk rejects it or has not completed it
 //! within [`ACK_MS_MAX`], it is acknowledged anyway. The newest content is then only in memory, which
-//! [`FirmwareFlashHandle::unsaved`] reports, and is written as soon as the disk accepts it. Writes go to the disk one at a time
+//! [`NvramSaveObserver::unsaved`] reports, and is written as soon as the disk accepts it. Writes go to the disk one at a time
 //! and in guest order, because firmware relies on that: the disk always holds a state that the guest had written at
 //! some point. One exception: when the queue outgrows the variables themselves, the whole content goes in a single
 //! write.
@@ -32,17 +32,18 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{
-    DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment, check_range,
+    BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
+    check_range,
 };
 use tokio::{
     sync::watch,
     time::{Instant, Sleep},
 };
 
-use self::write_queue::{FlashOp, FlashQueue};
+use self::write_queue::{NvramOp, NvramWriteQueue};
 use crate::qemu_drive::QemuFacingDrive;
 
-pub use init::{FlashInitError, prepare};
+pub use init::{NvramInitError, prepare};
 pub use tpm_state_saver::{TpmSaveTask, TpmSaver};
 pub use tpm_state_slots::{TpmStateError, load};
 
@@ -57,34 +58,34 @@ const IDLE_FLUSH_MS: u64 = 200;
 const REPORT_AFTER_MS: u64 = 1_000;
 
 /// In-memory firmware variables, written through to a disk with a bounded wait.
-pub struct FirmwareFlash<D = QemuFacingDrive> {
+pub struct FirmwareNvram<D = QemuFacingDrive> {
     disk: D,
     /// The content that the guest sees.
     content: Vec<u8>,
-    queue: FlashQueue,
+    queue: NvramWriteQueue,
     /// The disk's current operation, which is the front of the queue.
-    in_flight: Option<IoTag>,
+    in_flight: Option<DiskOpTag>,
     last_tag: u64,
     retry_at: Option<Instant>,
     flush_at: Option<Instant>,
-    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
-    done: Vec<IoCompletion>,
+    unsaved: watch::Sender<Option<UnsavedNvramWrites>>,
+    done: Vec<DiskOpCompletion>,
     timer: Pin<Box<Sleep>>,
 }
 
 /// Acknowledged writes that are only in memory.
 #[derive(Debug, Clone)]
-struct UnsavedFlashWrites {
+struct UnsavedNvramWrites {
     since: Instant,
     /// The disk's error.
     reason: Option<String>,
 }
 
-/// Observes a [`FirmwareFlash`] or a [`TpmSaver`].
+/// Observes a [`FirmwareNvram`] or a [`TpmSaver`].
 #[derive(Debug, Clone)]
-pub struct FirmwareFlashHandle(watch::Receiver<Option<UnsavedFlashWrites>>);
+pub struct NvramSaveObserver(watch::Receiver<Option<UnsavedNvramWrites>>);
 
-impl FirmwareFlashHandle {
+impl NvramSaveObserver {
     /// The time for which acknowledged writes have been only in memory, and the reason; `None`: there are none, or only
     /// recent ones.
     #[must_use]
@@ -102,14 +103,14 @@ impl FirmwareFlashHandle {
     }
 }
 
-impl<D: Disk> FirmwareFlash<D> {
+impl<D: BlockBackend> FirmwareNvram<D> {
     /// The flash of a machine that sees `content`: that of `disk`, or anything for a machine that will load its state.
-    pub fn new(disk: D, content: Vec<u8>) -> (Self, FirmwareFlashHandle) {
+    pub fn new(disk: D, content: Vec<u8>) -> (Self, NvramSaveObserver) {
         let (unsaved, receiver) = watch::channel(None);
         let flash = Self {
             disk,
             content,
-            queue: FlashQueue::default(),
+            queue: NvramWriteQueue::default(),
             in_flight: None,
             last_tag: 0,
             retry_at: None,
@@ -118,14 +119,14 @@ impl<D: Disk> FirmwareFlash<D> {
             done: Vec::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         };
-        (flash, FirmwareFlashHandle(receiver))
+        (flash, NvramSaveObserver(receiver))
     }
 
-    fn complete(&mut self, tag: IoTag, result: Result<DiskOpOutput, DiskError>) {
-        self.done.push(IoCompletion { tag, result });
+    fn complete(&mut self, tag: DiskOpTag, result: Result<DiskOpOutput, DiskError>) {
+        self.done.push(DiskOpCompletion { tag, result });
     }
 
-    fn write(&mut self, tag: IoTag, offset: u64, data: Bytes) {
+    fn write(&mut self, tag: DiskOpTag, offset: u64, data: Bytes) {
         let size = self.content.len() as u64;
         if let Err(error) = check_range(size, offset, data.len() as u64) {
             return self.complete(tag, Err(error));
@@ -143,7 +144,7 @@ impl<D: Disk> FirmwareFlash<D> {
     }
 
     /// Answers the newest entry of the queue when it is done, or now.
-    fn acknowledge(&mut self, tag: IoTag, now: bool) {
+    fn acknowledge(&mut self, tag: DiskOpTag, now: bool) {
         let late = self.unsaved.borrow().is_some();
         if now || late {
             self.mark_unsaved(None);
@@ -156,7 +157,7 @@ impl<D: Disk> FirmwareFlash<D> {
     /// An acknowledged write is not on the disk; `reason` is the reason, if known.
     fn mark_unsaved(&mut self, reason: Option<String>) {
         self.unsaved.send_modify(|unsaved| {
-            let unsaved = unsaved.get_or_insert_with(|| UnsavedFlashWrites { since: Instant::now(), reason: None });
+            let unsaved = unsaved.get_or_insert_with(|| UnsavedNvramWrites { since: Instant::now(), reason: None });
             unsaved.reason = reason.or(unsaved.reason.take());
         });
     }
@@ -166,7 +167,7 @@ impl<D: Disk> FirmwareFlash<D> {
         let waiting = self.queue.take_waiting();
         if !waiting.is_empty() {
             self.mark_unsaved(reason);
-            self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
+            self.done.extend(waiting.into_iter().map(|tag| DiskOpCompletion { tag, result: Ok(DiskOpOutput::Done) }));
         }
     }
 
@@ -177,11 +178,11 @@ impl<D: Disk> FirmwareFlash<D> {
         }
         let Some(op) = self.queue.begin() else { return false };
         self.last_tag += 1;
-        let tag = IoTag(self.last_tag);
+        let tag = DiskOpTag(self.last_tag);
         self.in_flight = Some(tag);
         let operation = match op {
-            FlashOp::Write { offset, data } => DiskOp::Write { offset, data, durable: false },
-            FlashOp::Flush => DiskOp::Flush,
+            NvramOp::Write { offset, data } => DiskOp::Write { offset, data, durable: false },
+            NvramOp::Flush => DiskOp::Flush,
         };
         self.disk.submit(tag, operation);
         true
@@ -193,7 +194,7 @@ impl<D: Disk> FirmwareFlash<D> {
         if self.disk.poll(cx, &mut ended).is_pending() {
             return false;
         }
-        for IoCompletion { tag, result } in ended {
+        for DiskOpCompletion { tag, result } in ended {
             if self.in_flight != Some(tag) {
                 continue;
             }
@@ -201,12 +202,13 @@ impl<D: Disk> FirmwareFlash<D> {
             match result {
                 Ok(_) => {
                     let (op, waiting) = self.queue.finish();
-                    self.done
-                        .extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
+                    self.done.extend(
+                        waiting.into_iter().map(|tag| DiskOpCompletion { tag, result: Ok(DiskOpOutput::Done) }),
+                    );
                     self.flush_at = match op {
-                        FlashOp::Write { .. } => Some(Instant::now() + Duration::from_millis(IDLE_FLUSH_MS)),
-                        FlashOp::Flush if self.queue.is_empty() => None,
-                        FlashOp::Flush => self.flush_at,
+                        NvramOp::Write { .. } => Some(Instant::now() + Duration::from_millis(IDLE_FLUSH_MS)),
+                        NvramOp::Flush if self.queue.is_empty() => None,
+                        NvramOp::Flush => self.flush_at,
                     };
                     if self.queue.is_empty() {
                         self.unsaved.send_if_modified(|unsaved| unsaved.take().is_some());
@@ -253,7 +255,7 @@ impl<D: Disk> FirmwareFlash<D> {
     }
 }
 
-impl FirmwareFlash {
+impl FirmwareNvram {
     /// Call this when QEMU is gone. Writes everything and puts it on stable storage. `true` if that was done within the
     /// time, or was not necessary.
     pub async fn finish(&mut self, within: Duration) -> bool {
@@ -268,7 +270,7 @@ impl FirmwareFlash {
     }
 }
 
-impl<D: Disk> Disk for FirmwareFlash<D> {
+impl<D: BlockBackend> BlockBackend for FirmwareNvram<D> {
     fn size(&self) -> u64 {
         self.content.len() as u64
     }
@@ -277,7 +279,7 @@ impl<D: Disk> Disk for FirmwareFlash<D> {
         false
     }
 
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
         match operation {
             DiskOp::Read { offset, bytes } => self.complete(tag, self.read(offset, bytes)),
             DiskOp::Write { offset, data, .. } => self.write(tag, offset, data),
@@ -300,7 +302,7 @@ impl<D: Disk> Disk for FirmwareFlash<D> {
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         // No short circuit: each round polls all three.
         while self.start() | self.poll_disk(cx) | self.poll_timers(cx) {}
         if self.done.is_empty() {

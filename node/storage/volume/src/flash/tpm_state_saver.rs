@@ -14,7 +14,7 @@ use pollux_disk::poll_idle;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{FirmwareFlashHandle, RETRY_MS, UnsavedFlashWrites, tpm_state_slots::store};
+use super::{NvramSaveObserver, RETRY_MS, UnsavedNvramWrites, tpm_state_slots::store};
 use crate::qemu_drive::QemuFacingDrive;
 
 /// A guest gets its TPM response within this time. Its vCPUs run meanwhile; Linux allows 750 ms for the fastest
@@ -26,23 +26,23 @@ const SAVE_TIMEOUT: Duration = Duration::from_millis(400);
 pub struct TpmSaver {
     newest: watch::Sender<Bytes>,
     /// Lock order: this, then `newest`.
-    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
+    unsaved: watch::Sender<Option<UnsavedNvramWrites>>,
 }
 
 /// Writes the newest TPM state to the volume.
 #[derive(Debug)]
 pub struct TpmSaveTask {
     newest: watch::Receiver<Bytes>,
-    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
+    unsaved: watch::Sender<Option<UnsavedNvramWrites>>,
 }
 
 impl TpmSaver {
     /// Both ends, and an observer.
     #[must_use]
-    pub fn start() -> (Self, TpmSaveTask, FirmwareFlashHandle) {
+    pub fn start() -> (Self, TpmSaveTask, NvramSaveObserver) {
         let ((newest, receiver), (unsaved, observed)) = (watch::channel(Bytes::new()), watch::channel(None));
         let saver = Self { newest, unsaved: unsaved.clone() };
-        (saver, TpmSaveTask { newest: receiver, unsaved }, FirmwareFlashHandle(observed))
+        (saver, TpmSaveTask { newest: receiver, unsaved }, NvramSaveObserver(observed))
     }
 
     /// Queues a state that did not come from the guest, such as a migrated one. It is written once this node may write.
@@ -59,7 +59,7 @@ impl TpmSaver {
             self.offer(state);
         });
         if !is_late {
-            FirmwareFlashHandle(self.unsaved.subscribe()).wait_saved(SAVE_TIMEOUT).await;
+            NvramSaveObserver(self.unsaved.subscribe()).wait_saved(SAVE_TIMEOUT).await;
         }
     }
 }
@@ -107,6 +107,6 @@ impl TpmSaveTask {
     }
 }
 
-fn mark_unsaved(unsaved: &mut Option<UnsavedFlashWrites>) -> &mut UnsavedFlashWrites {
-    unsaved.get_or_insert_with(|| UnsavedFlashWrites { since: Instant::now(), reason: None })
+fn mark_unsaved(unsaved: &mut Option<UnsavedNvramWrites>) -> &mut UnsavedNvramWrites {
+    unsaved.get_or_insert_with(|| UnsavedNvramWrites { since: Instant::now(), reason: None })
 }

@@ -8,7 +8,7 @@
 //! ```
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, ReadSegment, perform, read};
+use pollux_disk::{BLOCK_BYTES, BlockBackend, DiskError, DiskOp, ReadSegment, perform, read};
 
 const SLOT_BYTES: u32 = 512 << 10;
 /// The magic word, with the version.
@@ -39,12 +39,12 @@ struct TpmStateSlot {
 ///
 /// # Errors
 /// See [`TpmStateError`].
-pub async fn load(disk: &mut impl Disk) -> Result<Bytes, TpmStateError> {
+pub async fn load(disk: &mut impl BlockBackend) -> Result<Bytes, TpmStateError> {
     Ok(newest(disk).await?.state)
 }
 
 /// Makes `state` the newest on `disk`, on stable storage.
-pub(super) async fn store(disk: &mut impl Disk, state: &Bytes) -> Result<(), TpmStateError> {
+pub(super) async fn store(disk: &mut impl BlockBackend, state: &Bytes) -> Result<(), TpmStateError> {
     let old = newest(disk).await?;
     if old.state == *state {
         // An earlier write may have failed after the data was there.
@@ -57,7 +57,7 @@ pub(super) async fn store(disk: &mut impl Disk, state: &Bytes) -> Result<(), Tpm
 
 /// An empty disk first gets an empty state. That is one block and cannot be torn, so a disk without a valid slot is
 /// foreign.
-async fn newest(disk: &mut impl Disk) -> Result<TpmStateSlot, TpmStateError> {
+async fn newest(disk: &mut impl BlockBackend) -> Result<TpmStateSlot, TpmStateError> {
     let content = ReadSegment::concat(&read(disk, 0, 2 * SLOT_BYTES).await?);
     if let Some(slot) = newest_in(&content) {
         return Ok(slot);
@@ -74,7 +74,7 @@ fn newest_in(content: &[u8]) -> Option<TpmStateSlot> {
     slots.filter_map(|(bytes, offset)| decode(offset, bytes)).max_by_key(|slot| slot.sequence)
 }
 
-async fn write(disk: &mut impl Disk, slot: &TpmStateSlot) -> Result<(), TpmStateError> {
+async fn write(disk: &mut impl BlockBackend, slot: &TpmStateSlot) -> Result<(), TpmStateError> {
     let data = encode(slot).ok_or(TpmStateError::TooLarge(slot.state.len()))?.into();
     perform(disk, DiskOp::Write { offset: slot.offset.into(), data, durable: true }).await?;
     Ok(())

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use pollux_disk::IoTag;
+use pollux_disk::DiskOpTag;
 use tokio::time::Instant;
 
 /// An operation for the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum FlashOp {
+pub(super) enum NvramOp {
     /// Write this data.
     Write { offset: u64, data: Bytes },
     /// Put everything on stable storage.
@@ -16,24 +16,24 @@ pub(super) enum FlashOp {
 }
 
 #[derive(Debug)]
-struct FlashQueueEntry {
-    op: FlashOp,
+struct PendingNvramOp {
+    op: NvramOp,
     /// Requests that are answered when it is done,
-    waiting: Vec<IoTag>,
+    waiting: Vec<DiskOpTag>,
     /// or at this time at the latest.
     deadline: Option<Instant>,
 }
 
 /// Pending flash operations, with the requests that wait for them.
 #[derive(Debug, Default)]
-pub(super) struct FlashQueue {
-    entries: VecDeque<FlashQueueEntry>,
+pub(super) struct NvramWriteQueue {
+    entries: VecDeque<PendingNvramOp>,
     /// The disk works on the front entry, which must not change any more.
     front_in_flight: bool,
     bytes: usize,
 }
 
-impl FlashQueue {
+impl NvramWriteQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -44,34 +44,34 @@ impl FlashQueue {
     }
 
     /// The last entry, if the disk has not seen it yet.
-    fn last_unsubmitted(&mut self) -> Option<&mut FlashQueueEntry> {
+    fn last_unsubmitted(&mut self) -> Option<&mut PendingNvramOp> {
         let first_open = usize::from(self.front_in_flight);
         if self.entries.len() > first_open { self.entries.back_mut() } else { None }
     }
 
-    fn enqueue(&mut self, op: FlashOp) {
-        if let FlashOp::Write { data, .. } = &op {
+    fn enqueue(&mut self, op: NvramOp) {
+        if let NvramOp::Write { data, .. } = &op {
             self.bytes += data.len();
         }
-        self.entries.push_back(FlashQueueEntry { op, waiting: Vec::new(), deadline: None });
+        self.entries.push_back(PendingNvramOp { op, waiting: Vec::new(), deadline: None });
     }
 
     /// Adds a write. It replaces the previous entry if that wrote the same sectors: the disk need not see the state in
     /// between.
     pub(super) fn push(&mut self, offset: u64, data: Bytes) {
-        if let Some(FlashQueueEntry { op: FlashOp::Write { offset: at, data: last }, .. }) = self.last_unsubmitted()
+        if let Some(PendingNvramOp { op: NvramOp::Write { offset: at, data: last }, .. }) = self.last_unsubmitted()
             && (*at, last.len()) == (offset, data.len())
         {
             *last = data;
             return;
         }
-        self.enqueue(FlashOp::Write { offset, data });
+        self.enqueue(NvramOp::Write { offset, data });
     }
 
     /// Adds a flush of everything in the queue.
     pub(super) fn flush(&mut self) {
-        if self.last_unsubmitted().is_none_or(|last| last.op != FlashOp::Flush) {
-            self.enqueue(FlashOp::Flush);
+        if self.last_unsubmitted().is_none_or(|last| last.op != NvramOp::Flush) {
+            self.enqueue(NvramOp::Flush);
         }
     }
 
@@ -79,13 +79,13 @@ impl FlashQueue {
     /// for those wait for it.
     pub(super) fn replace(&mut self, content: Bytes) {
         let kept = usize::from(self.front_in_flight).min(self.entries.len());
-        let replaced: Vec<FlashQueueEntry> = self.entries.drain(kept..).collect();
-        self.bytes = self.entries.iter().map(FlashQueueEntry::bytes).sum();
+        let replaced: Vec<PendingNvramOp> = self.entries.drain(kept..).collect();
+        self.bytes = self.entries.iter().map(PendingNvramOp::bytes).sum();
         let deadline = replaced.iter().filter_map(|entry| entry.deadline).min();
-        let flush = replaced.iter().any(|entry| entry.op == FlashOp::Flush);
-        self.enqueue(FlashOp::Write { offset: 0, data: content });
+        let flush = replaced.iter().any(|entry| entry.op == NvramOp::Flush);
+        self.enqueue(NvramOp::Write { offset: 0, data: content });
         if flush {
-            self.enqueue(FlashOp::Flush);
+            self.enqueue(NvramOp::Flush);
         }
         if let Some(last) = self.entries.back_mut() {
             last.deadline = deadline;
@@ -94,7 +94,7 @@ impl FlashQueue {
     }
 
     /// Answers `tag` when the last entry is done, or at `deadline`.
-    pub(super) fn wait(&mut self, tag: IoTag, deadline: Instant) {
+    pub(super) fn wait(&mut self, tag: DiskOpTag, deadline: Instant) {
         if let Some(last) = self.entries.back_mut() {
             last.waiting.push(tag);
             last.deadline = Some(last.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
@@ -107,7 +107,7 @@ impl FlashQueue {
     }
 
     /// Takes all waiting requests; they wait no longer.
-    pub(super) fn take_waiting(&mut self) -> Vec<IoTag> {
+    pub(super) fn take_waiting(&mut self) -> Vec<DiskOpTag> {
         let taken = self.entries.iter_mut().flat_map(|entry| {
             entry.deadline = None;
             std::mem::take(&mut entry.waiting)
@@ -116,7 +116,7 @@ impl FlashQueue {
     }
 
     /// Takes the front entry for the disk to work on.
-    pub(super) fn begin(&mut self) -> Option<FlashOp> {
+    pub(super) fn begin(&mut self) -> Option<NvramOp> {
         let front = self.entries.front()?;
         self.front_in_flight = true;
         Some(front.op.clone())
@@ -128,7 +128,7 @@ impl FlashQueue {
     }
 
     /// The disk has done it. Returns the operation and the requests that waited for it.
-    pub(super) fn finish(&mut self) -> (FlashOp, Vec<IoTag>) {
+    pub(super) fn finish(&mut self) -> (NvramOp, Vec<DiskOpTag>) {
         self.front_in_flight = false;
         let front = self.entries.pop_front().expect("the front entry was submitted");
         self.bytes -= front.bytes();
@@ -136,11 +136,11 @@ impl FlashQueue {
     }
 }
 
-impl FlashQueueEntry {
+impl PendingNvramOp {
     fn bytes(&self) -> usize {
         match &self.op {
-            FlashOp::Write { data, .. } => data.len(),
-            FlashOp::Flush => 0,
+            NvramOp::Write { data, .. } => data.len(),
+            NvramOp::Flush => 0,
         }
     }
 }

@@ -12,10 +12,11 @@ use std::{
 };
 
 use pollux_disk::{
-    Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag as DiskTag, ReadSegment, TRANSFER_BYTES_MAX,
+    BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag as DiskTag, ReadSegment,
+    TRANSFER_BYTES_MAX,
 };
 use pollux_mirror::{
-    DirtyMapError, DirtyMapRecord, HashAlgorithm, ReplicaDirtyBitmaps, ReplicaFailure, ReplicaOp, ReplicaOpTag,
+    DirtyMapError, DirtyMapRecord, RangeDigestAlgorithm, ReplicaDirtyBitmaps, ReplicaOp, ReplicaOpError, ReplicaOpTag,
     UndoLogError, UndoStep, WriteKind,
 };
 use pollux_wire::id::Generation;
@@ -34,7 +35,7 @@ use crate::{
 
 /// An open replica with its activity log and its requests in flight.
 pub(crate) struct ReplicaServer {
-    replica: Box<dyn Disk>,
+    replica: Box<dyn BlockBackend>,
     size: u64,
     activity: ActivityLog,
     log: ActivityLogFile,
@@ -43,7 +44,7 @@ pub(crate) struct ReplicaServer {
     /// The log's job in progress.
     job: Option<JoinHandle<ActivityLogJobResult>>,
     pending: Slab<PendingReplicaRequest>,
-    completions: Vec<IoCompletion>,
+    completions: Vec<DiskOpCompletion>,
     /// The reason why all requests are refused.
     failed: Option<String>,
 }
@@ -53,16 +54,16 @@ struct PendingReplicaRequest {
     tag: ReplicaOpTag,
     /// Disk operations in flight for it.
     in_flight: u32,
-    failure: Option<ReplicaFailure>,
+    failure: Option<ReplicaOpError>,
     pieces: Vec<ReadSegment>,
-    stage: RequestStage,
+    stage: ReplicaRequestStage,
 }
 
-enum RequestStage {
+enum ReplicaRequestStage {
     /// Waits for its disk operations.
     Disk,
     /// Waits for the data of which it will return the digest.
-    Digest(HashAlgorithm),
+    Digest(RangeDigestAlgorithm),
     /// Waits for its disk operations, after which everything that had completed before is on stable storage.
     Stable,
     /// Not begun: waits for its extents to be marked.
@@ -75,7 +76,7 @@ enum RequestStage {
 
 impl ReplicaServer {
     pub(crate) fn new(
-        replica: Box<dyn Disk>,
+        replica: Box<dyn BlockBackend>,
         activity: ActivityLog,
         log: ActivityLogFile,
         shared: SharedReplicaState,
@@ -118,11 +119,11 @@ impl ReplicaServer {
 
     /// Records a generation. A reply for `tag` follows when it is on stable storage.
     pub(crate) fn raise_fence(&mut self, generation: Generation, tag: ReplicaOpTag) {
-        let key = self.insert(tag, RequestStage::LogSync);
+        let key = self.insert(tag, ReplicaRequestStage::LogSync);
         self.activity.raise_fence(generation, key);
     }
 
-    fn insert(&mut self, tag: ReplicaOpTag, stage: RequestStage) -> usize {
+    fn insert(&mut self, tag: ReplicaOpTag, stage: ReplicaRequestStage) -> usize {
         self.pending.insert(PendingReplicaRequest { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
     }
 
@@ -134,10 +135,10 @@ impl ReplicaServer {
         }
     }
 
-    fn try_begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaFailure> {
+    fn try_begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaOpError> {
         let tag = request.tag;
         if let Some(reason) = &self.failed {
-            return Err(ReplicaFailure::Io(reason.clone()));
+            return Err(ReplicaOpError::Io(reason.clone()));
         }
         if request.range.end > self.size {
             // It may have grown since it was opened.
@@ -149,9 +150,9 @@ impl ReplicaServer {
                 self.check(&request.range)?;
                 let bytes = u32::try_from(request.range.end - request.range.start).unwrap_or(u32::MAX);
                 let stage = if let ReplicaOp::Digest(hash) = request.op {
-                    RequestStage::Digest(hash)
+                    ReplicaRequestStage::Digest(hash)
                 } else {
-                    RequestStage::Disk
+                    ReplicaRequestStage::Disk
                 };
                 let key = self.insert(tag, stage);
                 self.submit_op(key, DiskOp::Read { offset: request.range.start, bytes });
@@ -161,11 +162,11 @@ impl ReplicaServer {
                     self.shared.record_write(self.activity.fence());
                 }
                 self.check(&request.range).and_then(|()| check_data(&request))?;
-                let key = self.insert(tag, RequestStage::Disk);
+                let key = self.insert(tag, ReplicaRequestStage::Disk);
                 self.begin_write(key, request);
             }
             ReplicaOp::Flush => {
-                let key = self.insert(tag, RequestStage::Stable);
+                let key = self.insert(tag, ReplicaRequestStage::Stable);
                 self.submit_op(key, DiskOp::Flush);
             }
             ReplicaOp::Epoch(epoch) => {
@@ -196,27 +197,27 @@ impl ReplicaServer {
     }
 
     /// Checks that the range is within the volume.
-    fn check(&self, range: &Range<u64>) -> Result<(), ReplicaFailure> {
+    fn check(&self, range: &Range<u64>) -> Result<(), ReplicaOpError> {
         if range.start < range.end && range.end <= self.size {
             return Ok(());
         }
         let Range { start, end } = range;
-        Err(ReplicaFailure::Io(format!("{start}..{end} is outside a replica of {} bytes", self.size)))
+        Err(ReplicaOpError::Io(format!("{start}..{end} is outside a replica of {} bytes", self.size)))
     }
 
     fn append_sync(
         &mut self,
         record: Result<DirtyMapRecord, DirtyMapError>,
         tag: ReplicaOpTag,
-    ) -> Result<(), ReplicaFailure> {
-        let record = record.map_err(|error| ReplicaFailure::Io(error.to_string()))?;
-        let key = self.insert(tag, RequestStage::LogSync);
+    ) -> Result<(), ReplicaOpError> {
+        let record = record.map_err(|error| ReplicaOpError::Io(error.to_string()))?;
+        let key = self.insert(tag, ReplicaRequestStage::LogSync);
         self.activity.append_sync(record, key);
         Ok(())
     }
 
     fn append_lazy(&mut self, record: DirtyMapRecord, tag: ReplicaOpTag, done: &mut Vec<ReplicaReply>) {
-        let key = self.insert(tag, RequestStage::LogSync);
+        let key = self.insert(tag, ReplicaRequestStage::LogSync);
         if self.activity.append_lazy(record, key) {
             self.pending.remove(key);
             done.push(ReplicaReply { tag, outcome: Ok(Vec::new()) });
@@ -226,7 +227,7 @@ impl ReplicaServer {
     /// Changes a range once it is marked: now, or when the mark is on stable storage.
     fn begin_write(&mut self, key: usize, request: ReplicaRequest) {
         if !self.activity.begin_write(&request.range, key) {
-            self.pending[key].stage = RequestStage::Mark(request);
+            self.pending[key].stage = ReplicaRequestStage::Mark(request);
         } else if matches!(request.op, ReplicaOp::Modify { .. }) && self.shared.undo_log.lock().is_enabled() {
             // A copy of another replica's data is correct at whichever epoch the guest continues.
             let start = request.range.start;
@@ -239,7 +240,7 @@ impl ReplicaServer {
     /// Reads the data that a change replaces, from `at` on, as much as one read returns.
     fn read_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64) {
         let bytes = u32::try_from(request.range.end - at).unwrap_or(u32::MAX).min(TRANSFER_BYTES_MAX);
-        self.pending[key].stage = RequestStage::OldData(request, at);
+        self.pending[key].stage = ReplicaRequestStage::OldData(request, at);
         self.submit_op(key, DiskOp::Read { offset: at, bytes });
     }
 
@@ -251,7 +252,7 @@ impl ReplicaServer {
         let kept = self.shared.undo_log.lock().record(at..end, old_data, data);
         if let Err(full) = kept {
             let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
-            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(full.to_string())) });
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaOpError::Io(full.to_string())) });
         } else if end < request.range.end {
             self.read_old_data(key, request, end);
         } else {
@@ -264,7 +265,7 @@ impl ReplicaServer {
         let ReplicaRequest { op, range, data, .. } = request;
         let (offset, bytes) = (range.start, range.end - range.start);
         let durably = matches!(op, ReplicaOp::Modify { durable: true, .. });
-        self.pending[key].stage = if durably { RequestStage::Stable } else { RequestStage::Disk };
+        self.pending[key].stage = if durably { ReplicaRequestStage::Stable } else { ReplicaRequestStage::Disk };
         match op {
             ReplicaOp::Modify { change: WriteKind::Write, durable } => self.write(key, offset, data, durable),
             ReplicaOp::Copy { .. } => self.write(key, offset, data, false),
@@ -323,7 +324,7 @@ impl ReplicaServer {
         }
     }
 
-    fn on_completion(&mut self, completion: IoCompletion, done: &mut Vec<ReplicaReply>) {
+    fn on_completion(&mut self, completion: DiskOpCompletion, done: &mut Vec<ReplicaReply>) {
         let key = usize::try_from(completion.tag.0 & u64::from(u32::MAX)).expect("a slot index");
         let pending = &mut self.pending[key];
         pending.in_flight -= 1;
@@ -332,7 +333,7 @@ impl ReplicaServer {
             Ok(DiskOpOutput::Done | DiskOpOutput::Extents(_)) => {}
             Err(error) => {
                 let failure = failure(&error);
-                if failure == ReplicaFailure::NoSpace {
+                if failure == ReplicaOpError::NoSpace {
                     self.shared.space_backoff.start();
                 }
                 pending.failure.get_or_insert(failure);
@@ -341,17 +342,17 @@ impl ReplicaServer {
         if pending.in_flight > 0 {
             return;
         }
-        match std::mem::replace(&mut pending.stage, RequestStage::Disk) {
-            RequestStage::OldData(request, at) if pending.failure.is_none() => {
+        match std::mem::replace(&mut pending.stage, ReplicaRequestStage::Disk) {
+            ReplicaRequestStage::OldData(request, at) if pending.failure.is_none() => {
                 return self.save_old_data(key, request, at, done);
             }
-            RequestStage::Digest(hash) => pending.pieces = range_digest::encode(hash, &pending.pieces),
-            RequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
-            RequestStage::Disk
-            | RequestStage::Stable
-            | RequestStage::Mark(_)
-            | RequestStage::OldData(..)
-            | RequestStage::LogSync => {}
+            ReplicaRequestStage::Digest(hash) => pending.pieces = range_digest::encode(hash, &pending.pieces),
+            ReplicaRequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
+            ReplicaRequestStage::Disk
+            | ReplicaRequestStage::Stable
+            | ReplicaRequestStage::Mark(_)
+            | ReplicaRequestStage::OldData(..)
+            | ReplicaRequestStage::LogSync => {}
         }
         let PendingReplicaRequest { tag, failure, pieces, .. } = self.pending.remove(key);
         done.push(ReplicaReply { tag, outcome: failure.map_or(Ok(pieces), Err) });
@@ -406,7 +407,7 @@ impl ReplicaServer {
             Err(error) => {
                 let reason = format!("it is unknown whether its log was written: {error}");
                 self.failed = Some(reason.clone());
-                self.resume_waiters(ActivityLogJobStatus::Failed, Some(&ReplicaFailure::Io(reason)), done);
+                self.resume_waiters(ActivityLogJobStatus::Failed, Some(&ReplicaOpError::Io(reason)), done);
             }
         }
         true
@@ -417,13 +418,13 @@ impl ReplicaServer {
             ActivityLogJobStatus::Done => None,
             ActivityLogJobStatus::Full => {
                 self.shared.space_backoff.start();
-                Some(ReplicaFailure::NoSpace)
+                Some(ReplicaOpError::NoSpace)
             }
             ActivityLogJobStatus::Failed => {
                 let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
                 let reason = format!("writing its log failed{cause}");
                 self.mark_failed(&reason);
-                Some(ReplicaFailure::Io(reason))
+                Some(ReplicaOpError::Io(reason))
             }
         };
         self.resume_waiters(end, failure.as_ref(), done);
@@ -433,20 +434,20 @@ impl ReplicaServer {
     fn resume_waiters(
         &mut self,
         end: ActivityLogJobStatus,
-        failure: Option<&ReplicaFailure>,
+        failure: Option<&ReplicaOpError>,
         done: &mut Vec<ReplicaReply>,
     ) {
         for key in self.activity.finish_job(end) {
-            match (failure, std::mem::replace(&mut self.pending[key].stage, RequestStage::Disk)) {
-                (None, RequestStage::Mark(request)) => self.begin_write(key, request),
+            match (failure, std::mem::replace(&mut self.pending[key].stage, ReplicaRequestStage::Disk)) {
+                (None, ReplicaRequestStage::Mark(request)) => self.begin_write(key, request),
                 (
                     _,
-                    RequestStage::Disk
-                    | RequestStage::Digest(_)
-                    | RequestStage::Stable
-                    | RequestStage::LogSync
-                    | RequestStage::Mark(_)
-                    | RequestStage::OldData(..),
+                    ReplicaRequestStage::Disk
+                    | ReplicaRequestStage::Digest(_)
+                    | ReplicaRequestStage::Stable
+                    | ReplicaRequestStage::LogSync
+                    | ReplicaRequestStage::Mark(_)
+                    | ReplicaRequestStage::OldData(..),
                 ) => {
                     let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
                     done.push(ReplicaReply { tag, outcome: failure.cloned().map_or(Ok(Vec::new()), Err) });
@@ -461,7 +462,7 @@ impl ReplicaServer {
         let waiting = self.pending.iter().filter(|(_, pending)| pending.in_flight == 0).map(|(key, _)| key);
         for key in waiting.collect::<Vec<_>>() {
             let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
-            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(reason.clone())) });
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaOpError::Io(reason.clone())) });
         }
     }
 
@@ -488,7 +489,7 @@ impl std::fmt::Debug for ReplicaServer {
 }
 
 /// Checks that there is data where it is needed, of the length of the range.
-fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
+fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaOpError> {
     let wanted = match request.op {
         ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. } => {
             request.range.end - request.range.start
@@ -509,15 +510,15 @@ fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
     if bytes == wanted {
         Ok(())
     } else {
-        Err(ReplicaFailure::Io(format!("{bytes} bytes of data for a range of {wanted}")))
+        Err(ReplicaOpError::Io(format!("{bytes} bytes of data for a range of {wanted}")))
     }
 }
 
-fn failure(error: &DiskError) -> ReplicaFailure {
+fn failure(error: &DiskError) -> ReplicaOpError {
     match error {
-        DiskError::NoSpace { .. } => ReplicaFailure::NoSpace,
-        DiskError::Fenced => ReplicaFailure::Fenced,
-        DiskError::Io { source, .. } | DiskError::Failed { source } => ReplicaFailure::Io(format!("{error}: {source}")),
-        DiskError::NotFast | DiskError::OutOfRange { .. } | DiskError::Closed => ReplicaFailure::Io(error.to_string()),
+        DiskError::NoSpace { .. } => ReplicaOpError::NoSpace,
+        DiskError::Fenced => ReplicaOpError::Fenced,
+        DiskError::Io { source, .. } | DiskError::Failed { source } => ReplicaOpError::Io(format!("{error}: {source}")),
+        DiskError::NotFast | DiskError::OutOfRange { .. } | DiskError::Closed => ReplicaOpError::Io(error.to_string()),
     }
 }

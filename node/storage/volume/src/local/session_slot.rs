@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_mirror::{ReplicaFailure, ReplicaOpTag};
+use pollux_mirror::{ReplicaOpError, ReplicaOpTag};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
@@ -77,7 +77,7 @@ impl ReplicaSessionSlot {
             }
             Fenced(tags) => {
                 let tags = tags.drain(..).chain(inbox.drain(..).map(|request| request.tag));
-                done.extend(tags.map(|tag| ReplicaReply { tag, outcome: Err(ReplicaFailure::Fenced) }));
+                done.extend(tags.map(|tag| ReplicaReply { tag, outcome: Err(ReplicaOpError::Fenced) }));
             }
             Ended { reason, reported } => {
                 inbox.clear();

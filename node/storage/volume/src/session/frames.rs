@@ -23,7 +23,8 @@ use std::{collections::VecDeque, ops::Range};
 use bytes::{Bytes, BytesMut};
 use pollux_disk::{BufferPool, IoBuffer, ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX};
 use pollux_mirror::{
-    Digest, EpochBoundary, ExtentSet, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag, VolumeChunkSet, WriteKind,
+    DiskRangeDigest, EpochBoundary, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag,
+    VolumeChunkSet, WriteKind,
 };
 use pollux_wire::{cbor_record, id::ReplicaId, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
@@ -106,7 +107,7 @@ const CLOSED: u8 = 5;
 const DIGEST: u8 = 6;
 
 /// The fixed beginning of a frame.
-pub(crate) trait FrameHeader: Copy + FromBytes + IntoBytes + Immutable + KnownLayout {
+pub(crate) trait ReplicaFrameHeader: Copy + FromBytes + IntoBytes + Immutable + KnownLayout {
     /// The frame that begins with this header.
     type Frame;
 
@@ -128,7 +129,7 @@ pub(crate) enum ReplicaReplyFrame {
     Closed(String),
 }
 
-impl FrameHeader for ReplicaRequestHeader {
+impl ReplicaFrameHeader for ReplicaRequestHeader {
     type Frame = ReplicaRequest;
 
     fn sizes(&self) -> (usize, usize) {
@@ -156,8 +157,8 @@ impl FrameHeader for ReplicaRequestHeader {
             TRIM => change(WriteKind::Trim),
             COPY => ReplicaOp::Copy { read: ReplicaOpTag(0) },
             FLUSH => ReplicaOp::Flush,
-            SHA256 => ReplicaOp::Digest(HashAlgorithm::Sha256),
-            BLAKE3 => ReplicaOp::Digest(HashAlgorithm::Blake3),
+            SHA256 => ReplicaOp::Digest(RangeDigestAlgorithm::Sha256),
+            BLAKE3 => ReplicaOp::Digest(RangeDigestAlgorithm::Blake3),
             METADATA => {
                 let update = cbor_record::decode(body, METADATA_LIMIT);
                 match update.map_err(|_| MalformedReplicaFrame("a malformed metadata update"))? {
@@ -183,7 +184,7 @@ impl FrameHeader for ReplicaRequestHeader {
     }
 }
 
-impl FrameHeader for ReplicaReplyHeader {
+impl ReplicaFrameHeader for ReplicaReplyHeader {
     type Frame = ReplicaReplyFrame;
 
     fn sizes(&self) -> (usize, usize) {
@@ -209,9 +210,9 @@ impl FrameHeader for ReplicaReplyHeader {
         let outcome = match self.outcome {
             DONE => Ok(pieces),
             DIGEST if body.len() == DIGEST_BYTES => Ok(vec![ReadSegment::Data(Bytes::copy_from_slice(body))]),
-            NO_SPACE => Err(ReplicaFailure::NoSpace),
-            FAILED => Err(ReplicaFailure::Io(text())),
-            FENCED => Err(ReplicaFailure::Fenced),
+            NO_SPACE => Err(ReplicaOpError::NoSpace),
+            FAILED => Err(ReplicaOpError::Io(text())),
+            FENCED => Err(ReplicaOpError::Fenced),
             CLOSED => return Ok(ReplicaReplyFrame::Closed(text())),
             _ => return Err(MalformedReplicaFrame("an unknown reply type")),
         };
@@ -271,7 +272,7 @@ impl ReplicaFrameEncoder {
         &mut self,
         request: ReplicaRequest,
         out: &mut ReplicaSendQueue,
-    ) -> Result<(), ReplicaFailure> {
+    ) -> Result<(), ReplicaOpError> {
         let ReplicaRequest { tag, op, range: Range { start, end }, data } = request;
         let durable = matches!(op, ReplicaOp::Modify { durable: true, .. }).into();
         let mut update = None;
@@ -289,8 +290,8 @@ impl ReplicaFrameEncoder {
             },
             ReplicaOp::Copy { .. } => COPY,
             ReplicaOp::Flush => FLUSH,
-            ReplicaOp::Digest(HashAlgorithm::Sha256) => SHA256,
-            ReplicaOp::Digest(HashAlgorithm::Blake3) => BLAKE3,
+            ReplicaOp::Digest(RangeDigestAlgorithm::Sha256) => SHA256,
+            ReplicaOp::Digest(RangeDigestAlgorithm::Blake3) => BLAKE3,
             ReplicaOp::RecordLeave(replica) => metadata(ReplicaMetadataUpdate::Miss(replica)),
             ReplicaOp::Resynced(replica) => metadata(ReplicaMetadataUpdate::Regained(replica)),
             ReplicaOp::RemoveBitmap(replica) => metadata(ReplicaMetadataUpdate::Returned(replica)),
@@ -300,7 +301,7 @@ impl ReplicaFrameEncoder {
             ReplicaOp::Epoch(epoch) => metadata(ReplicaMetadataUpdate::Epoch(epoch)),
         };
         let body = update.map(|update| cbor_record::encode(&update, METADATA_LIMIT)).transpose();
-        let body = body.map_err(|error| ReplicaFailure::Io(error.to_string()))?.unwrap_or_default();
+        let body = body.map_err(|error| ReplicaOpError::Io(error.to_string()))?.unwrap_or_default();
         let (pieces, payload_len) = sizes(&data, &body)?;
         let (tag, offset, bytes) = (U64::new(tag.0), U64::new(start), U64::new(end.saturating_sub(start)));
         let header = ReplicaRequestHeader { kind, durable, pieces, payload_len, tag, offset, bytes };
@@ -310,7 +311,7 @@ impl ReplicaFrameEncoder {
 
     /// Appends a reply.
     pub(crate) fn reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply, out: &mut ReplicaSendQueue) {
-        if let Some(Digest(bytes)) = outcome.as_deref().ok().and_then(range_digest::decode) {
+        if let Some(DiskRangeDigest(bytes)) = outcome.as_deref().ok().and_then(range_digest::decode) {
             return self.short_reply(DIGEST, tag, &bytes, out);
         }
         match outcome.and_then(|data| Ok((sizes(&data, &[])?, data))) {
@@ -318,9 +319,9 @@ impl ReplicaFrameEncoder {
                 let header = ReplicaReplyHeader { outcome: DONE, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
                 self.frame(header.as_bytes(), data, &[], out);
             }
-            Err(ReplicaFailure::NoSpace) => self.text(NO_SPACE, tag, "", out),
-            Err(ReplicaFailure::Fenced) => self.text(FENCED, tag, "", out),
-            Err(failure @ (ReplicaFailure::Io(_) | ReplicaFailure::Timeout(_))) => {
+            Err(ReplicaOpError::NoSpace) => self.text(NO_SPACE, tag, "", out),
+            Err(ReplicaOpError::Fenced) => self.text(FENCED, tag, "", out),
+            Err(failure @ (ReplicaOpError::Io(_) | ReplicaOpError::Timeout(_))) => {
                 self.text(FAILED, tag, &failure.to_string(), out)
             }
         }
@@ -358,14 +359,14 @@ impl ReplicaFrameEncoder {
 }
 
 /// The header fields for the pieces and the body, of which at most one is present.
-fn sizes(data: &[ReadSegment], body: &[u8]) -> Result<(U16, U32), ReplicaFailure> {
+fn sizes(data: &[ReadSegment], body: &[u8]) -> Result<(U16, U32), ReplicaOpError> {
     let payload_len = if data.is_empty() { body.len() as u64 } else { ReadSegment::data_bytes(data) };
     let count = data.len();
     match (u16::try_from(count), u32::try_from(payload_len)) {
         (Ok(pieces), Ok(payload_len)) if usize::from(pieces) <= PIECES_MAX && payload_len <= TRANSFER_BYTES_MAX => {
             Ok((U16::new(pieces), U32::new(payload_len)))
         }
-        _ => Err(ReplicaFailure::Io(format!("{payload_len} bytes in {count} pieces are too many for one message"))),
+        _ => Err(ReplicaOpError::Io(format!("{payload_len} bytes in {count} pieces are too many for one message"))),
     }
 }
 
@@ -373,10 +374,10 @@ fn sizes(data: &[ReadSegment], body: &[u8]) -> Result<(U16, U32), ReplicaFailure
 pub(crate) struct ReplicaFrameDecoder<H> {
     chunks: ReplicaRecvBuffer,
     buffers: BufferPool,
-    stage: FrameDecodeStage<H>,
+    stage: ReplicaFrameDecodeStage<H>,
 }
 
-enum FrameDecodeStage<H> {
+enum ReplicaFrameDecodeStage<H> {
     /// Between two frames.
     FrameHeader,
     /// Waiting for the lengths of the pieces.
@@ -387,9 +388,9 @@ enum FrameDecodeStage<H> {
     Body(H),
 }
 
-impl<H: FrameHeader> ReplicaFrameDecoder<H> {
+impl<H: ReplicaFrameHeader> ReplicaFrameDecoder<H> {
     pub(crate) fn new(buffers: BufferPool) -> Self {
-        Self { chunks: ReplicaRecvBuffer::default(), buffers, stage: FrameDecodeStage::FrameHeader }
+        Self { chunks: ReplicaRecvBuffer::default(), buffers, stage: ReplicaFrameDecodeStage::FrameHeader }
     }
 
     /// Adds a chunk.
@@ -403,8 +404,8 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
     /// The next frame, if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, MalformedReplicaFrame> {
         loop {
-            match std::mem::replace(&mut self.stage, FrameDecodeStage::FrameHeader) {
-                FrameDecodeStage::FrameHeader => {
+            match std::mem::replace(&mut self.stage, ReplicaFrameDecodeStage::FrameHeader) {
+                ReplicaFrameDecodeStage::FrameHeader => {
                     let mut header = H::new_zeroed();
                     if !self.chunks.read(header.as_mut_bytes()) {
                         return Ok(None);
@@ -414,14 +415,17 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     if pieces > PIECES_MAX || payload_len > max {
                         return Err(MalformedReplicaFrame("a message above the maximum length"));
                     }
-                    self.stage =
-                        if pieces > 0 { FrameDecodeStage::Table(header) } else { FrameDecodeStage::Body(header) };
+                    self.stage = if pieces > 0 {
+                        ReplicaFrameDecodeStage::Table(header)
+                    } else {
+                        ReplicaFrameDecodeStage::Body(header)
+                    };
                 }
-                FrameDecodeStage::Table(header) => {
+                ReplicaFrameDecodeStage::Table(header) => {
                     let (count, payload_len) = header.sizes();
                     let mut bytes = vec![0; count * 4];
                     if !self.chunks.read(&mut bytes) {
-                        self.stage = FrameDecodeStage::Table(header);
+                        self.stage = ReplicaFrameDecodeStage::Table(header);
                         return Ok(None);
                     }
                     // Reversed, so that the next one can be popped.
@@ -429,9 +433,9 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     let table: Vec<u32> = entries.iter().rev().map(|entry| u32::from_le_bytes(*entry)).collect();
                     check_table(&table, payload_len)?;
                     let pieces = Vec::with_capacity(count);
-                    self.stage = FrameDecodeStage::Data { header, table, pieces, filling: None };
+                    self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling: None };
                 }
-                FrameDecodeStage::Data { header, mut table, mut pieces, mut filling } => {
+                ReplicaFrameDecodeStage::Data { header, mut table, mut pieces, mut filling } => {
                     while let Some(entry) = table.last() {
                         let piece = if entry & ZEROES != 0 {
                             Some(ReadSegment::Zeroes(entry & !ZEROES))
@@ -439,7 +443,7 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                             self.chunks.piece(*entry as usize, &self.buffers, &mut filling).map(ReadSegment::Data)
                         };
                         let Some(piece) = piece else {
-                            self.stage = FrameDecodeStage::Data { header, table, pieces, filling };
+                            self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling };
                             return Ok(None);
                         };
                         pieces.push(piece);
@@ -447,10 +451,10 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     }
                     return header.read(pieces, &[]).map(Some);
                 }
-                FrameDecodeStage::Body(header) => {
+                ReplicaFrameDecodeStage::Body(header) => {
                     let (_, payload_len) = header.sizes();
                     if self.chunks.bytes < payload_len {
-                        self.stage = FrameDecodeStage::Body(header);
+                        self.stage = ReplicaFrameDecodeStage::Body(header);
                         return Ok(None);
                     }
                     let mut body = vec![0; payload_len];

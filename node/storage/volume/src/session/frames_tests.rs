@@ -47,9 +47,9 @@ fn any_request() -> impl Strategy<Value = ReplicaRequest> {
 fn any_reply() -> impl Strategy<Value = ReplicaReply> {
     let outcome = prop_oneof![
         prop::collection::vec(piece(), 0..6).prop_map(Ok),
-        Just(Err(ReplicaFailure::NoSpace)),
-        Just(Err(ReplicaFailure::Fenced)),
-        ".{0,80}".prop_map(|reason| Err(ReplicaFailure::Io(reason))),
+        Just(Err(ReplicaOpError::NoSpace)),
+        Just(Err(ReplicaOpError::Fenced)),
+        ".{0,80}".prop_map(|reason| Err(ReplicaOpError::Io(reason))),
     ];
     (any::<u64>(), outcome).prop_map(|(tag, outcome)| ReplicaReply { tag: ReplicaOpTag(tag), outcome })
 }
@@ -61,7 +61,7 @@ fn bytes(out: &ReplicaSendQueue) -> Vec<u8> {
 }
 
 /// Decodes bytes that arrive in chunks of this size.
-fn decode<H: FrameHeader>(bytes: &[u8], chunk: usize) -> Result<Vec<H::Frame>, MalformedReplicaFrame> {
+fn decode<H: ReplicaFrameHeader>(bytes: &[u8], chunk: usize) -> Result<Vec<H::Frame>, MalformedReplicaFrame> {
     let mut decoder = ReplicaFrameDecoder::<H>::new(BufferPool::default());
     let mut frames = Vec::new();
     for chunk in bytes.chunks(chunk.max(1)) {
@@ -163,7 +163,7 @@ fn frames_match_golden_bytes() {
     assert_eq!(bytes(&out), golden);
 
     let mut out = ReplicaSendQueue::default();
-    encoder.reply(ReplicaReply { tag: ReplicaOpTag(3), outcome: Err(ReplicaFailure::Io("no".into())) }, &mut out);
+    encoder.reply(ReplicaReply { tag: ReplicaOpTag(3), outcome: Err(ReplicaOpError::Io("no".into())) }, &mut out);
     assert_eq!(bytes(&out), [&[3, 0, 0, 0, 2, 0, 0, 0][..], &3_u64.to_le_bytes(), b"no"].concat());
 }
 

@@ -24,7 +24,7 @@ use pollux_wire::id::{Generation, Incarnation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    remote_replica_client::{RemoteReplica, RemoteReplicaError},
+    remote_replica_client::{RemoteReplica, RemoteReplicaOpenError},
     serve::{ReplicaSessionEndReason, serve},
 };
 use crate::{session_claim::ReplicaSessionId, session_refusal::Refusal};

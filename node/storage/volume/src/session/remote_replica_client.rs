@@ -35,7 +35,7 @@ use crate::{
 
 /// The session with a replica on another node was not opened.
 #[derive(Debug, thiserror::Error)]
-pub enum RemoteReplicaError {
+pub enum RemoteReplicaOpenError {
     /// The node refuses it.
     #[error("{node}: {refusal}")]
     Refused {
@@ -124,12 +124,12 @@ impl RemoteReplica {
     /// Begins a session with the claim's replica, on the node at `to`. Takes at most [`OPEN_TIMEOUT`].
     ///
     /// # Errors
-    /// See [`RemoteReplicaError`].
+    /// See [`RemoteReplicaOpenError`].
     pub async fn open(
         endpoint: &QuicEndpoint,
         to: &PeerAddress,
         claim: &ReplicaClaim,
-    ) -> Result<OpenedReplicaSession<Self>, RemoteReplicaError> {
+    ) -> Result<OpenedReplicaSession<Self>, RemoteReplicaOpenError> {
         let (node, replica) = (to.node, claim.replica);
         let ReplicaClaim { volume, generation, session, size, .. } = *claim;
         let open =
@@ -137,14 +137,14 @@ impl RemoteReplica {
         let header = cbor_record::encode(&open, EncodedSizeLimit::Small).expect("numbers fit");
         let until = Instant::now() + OPEN_TIMEOUT;
         let streams = endpoint.open(to, REPLICA, Bytes::from(header), PRIORITY, OPEN_TIMEOUT).await;
-        let (send, mut recv) = streams.map_err(|source| RemoteReplicaError::Open { replica, node, source })?;
+        let (send, mut recv) = streams.map_err(|source| RemoteReplicaOpenError::Open { replica, node, source })?;
         let response = timeout_at(until, read_response(&mut recv))
             .await
-            .map_err(|_| RemoteReplicaError::Timeout { replica, node })?;
-        let response = response.map_err(|source| RemoteReplicaError::ConnectionLost { replica, node, source })?;
+            .map_err(|_| RemoteReplicaOpenError::Timeout { replica, node })?;
+        let response = response.map_err(|source| RemoteReplicaOpenError::ConnectionLost { replica, node, source })?;
         let response = cbor_record::decode::<ReplicaOpenResponse>(&response, EncodedSizeLimit::State);
-        match response.map_err(|source| RemoteReplicaError::Malformed { replica, node, source })? {
-            ReplicaOpenResponse::Refused(refusal) => Err(RemoteReplicaError::Refused { node, refusal }),
+        match response.map_err(|source| RemoteReplicaOpenError::Malformed { replica, node, source })? {
+            ReplicaOpenResponse::Refused(refusal) => Err(RemoteReplicaOpenError::Refused { node, refusal }),
             ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3 } => {
                 let client = Self {
                     node,

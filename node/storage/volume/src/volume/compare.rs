@@ -5,7 +5,7 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{Digest, MirrorInput, ReplicaCompareError};
+use pollux_mirror::{DiskRangeDigest, MirrorInput, ReplicaCompareError};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::watch;
 
@@ -179,7 +179,7 @@ impl Volume {
         &mut self,
         range: &Range<u64>,
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
-        digest: Option<Digest>,
+        digest: Option<DiskRangeDigest>,
     ) {
         let Some((end, found)) = &self.comparison else { return };
         let finished = range.end >= *end;

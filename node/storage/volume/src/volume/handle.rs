@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use pollux_disk::Disk as _;
+use pollux_disk::BlockBackend as _;
 use pollux_mirror::{
     EpochBoundary, GuestIoId, GuestIoKind, GuestIoRequest, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
 };

@@ -1,6 +1,6 @@
 //! A volume on its VM's node: the shell around [`Mirror`], and the disk that is served to QEMU.
 //!
-//! The writer starts it ([`Volume::start`]); dropping it stops it. It is a [`Disk`]: the serving task polls it, and
+//! The writer starts it ([`Volume::start`]); dropping it stops it. It is a [`BlockBackend`]: the serving task polls it, and
 //! everything happens in that poll, in this order: the owner's commands, committed set changes, replica replies, new
 //! sessions, time. Each is an event for the mirror, whose effects are executed immediately.
 //!
@@ -25,10 +25,10 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, ReadSegment};
+use pollux_disk::{BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, ReadSegment};
 use pollux_mirror::{
-    GuestIoId, GuestIoKind, GuestIoRequest, Millis, Mirror, MirrorEffect, MirrorInput, MirrorStopReason,
-    ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult, WriteKind,
+    GuestIoId, GuestIoKind, GuestIoRequest, Millis, Mirror, MirrorEffect, MirrorInput, MirrorStopReason, ReplicaOp,
+    ReplicaOpError, ReplicaOpTag, RequestResult, WriteKind,
 };
 use pollux_wire::id::{Generation, ReplicaId};
 use rustix::io::Errno;
@@ -84,7 +84,7 @@ pub struct Volume {
     /// Buffer for the answers of replicas.
     replies: Vec<ReplicaReply>,
     events: VecDeque<MirrorInput>,
-    done: Vec<IoCompletion>,
+    done: Vec<DiskOpCompletion>,
 
     started_at: Instant,
     tick: Pin<Box<Sleep>>,
@@ -111,7 +111,7 @@ pub struct Volume {
 
 /// A request of the guest.
 struct PendingGuestIo {
-    tag: pollux_disk::IoTag,
+    tag: pollux_disk::DiskOpTag,
     operation: DiskOp,
     read: Vec<ReadSegment>,
     /// The time at which it came, unless it waits for stable storage.
@@ -232,7 +232,7 @@ impl Volume {
         if result.is_ok() {
             self.last_error = None;
         }
-        self.done.push(IoCompletion { tag, result });
+        self.done.push(DiskOpCompletion { tag, result });
     }
 
     fn on_reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply) {
@@ -337,7 +337,7 @@ impl Volume {
     }
 }
 
-impl Disk for Volume {
+impl BlockBackend for Volume {
     fn size(&self) -> u64 {
         self.size
     }
@@ -346,7 +346,7 @@ impl Disk for Volume {
         true
     }
 
-    fn submit(&mut self, tag: pollux_disk::IoTag, operation: DiskOp) {
+    fn submit(&mut self, tag: pollux_disk::DiskOpTag, operation: DiskOp) {
         let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
         let (kind, range) = match &operation {
             DiskOp::Read { offset, bytes } => (GuestIoKind::Read, span(*offset, u64::from(*bytes))),
@@ -364,7 +364,7 @@ impl Disk for Volume {
             // "No data" would have to hold for all later reads; "maybe data" is always true.
             DiskOp::BlockStatus { bytes, .. } => {
                 let result = Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes: *bytes, data: true }]));
-                return self.done.push(IoCompletion { tag, result });
+                return self.done.push(DiskOpCompletion { tag, result });
             }
         };
         // It may have to wait, and the next tick notices that.
@@ -377,7 +377,7 @@ impl Disk for Volume {
         self.events.push_back(MirrorInput::Request(GuestIoRequest { id, kind, range }));
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
         while self.poll_once(cx) {}
         self.throttle.set_busy(self.mirror.is_syncing());
         if self.done.is_empty() {
@@ -389,7 +389,7 @@ impl Disk for Volume {
 }
 
 /// The error for the guest's device.
-fn to_disk_error(operation: &DiskOp, failure: &ReplicaFailure) -> DiskError {
+fn to_disk_error(operation: &DiskOp, failure: &ReplicaOpError) -> DiskError {
     let (action, offset, bytes) = match operation {
         DiskOp::Read { offset, bytes } => ("reading", *offset, u64::from(*bytes)),
         DiskOp::Write { offset, data, .. } => ("writing", *offset, data.len() as u64),
@@ -399,9 +399,9 @@ fn to_disk_error(operation: &DiskOp, failure: &ReplicaFailure) -> DiskError {
         DiskOp::BlockStatus { offset, bytes, .. } => ("querying", *offset, *bytes),
     };
     match failure {
-        ReplicaFailure::NoSpace => DiskError::NoSpace { offset, bytes },
-        ReplicaFailure::Fenced => DiskError::Fenced,
-        ReplicaFailure::Timeout(_) => DiskError::Io { action, offset, bytes, source: Errno::TIMEDOUT },
-        ReplicaFailure::Io(_) => DiskError::Io { action, offset, bytes, source: Errno::IO },
+        ReplicaOpError::NoSpace => DiskError::NoSpace { offset, bytes },
+        ReplicaOpError::Fenced => DiskError::Fenced,
+        ReplicaOpError::Timeout(_) => DiskError::Io { action, offset, bytes, source: Errno::TIMEDOUT },
+        ReplicaOpError::Io(_) => DiskError::Io { action, offset, bytes, source: Errno::IO },
     }
 }

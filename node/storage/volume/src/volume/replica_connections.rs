@@ -14,8 +14,8 @@ use futures::{
 };
 use pollux_disk::ReadSegment;
 use pollux_mirror::{
-    EpochBoundary, ExtentSet, HashAlgorithm, Millis, Mirror, MirrorInput, ReplicaFailure, ReplicaOp, ReplicaOpTag,
-    VolumeChunkSet,
+    EpochBoundary, ExtentSet, Millis, Mirror, MirrorInput, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
+    ReplicaOpTag, VolumeChunkSet,
 };
 use pollux_wire::{id::ReplicaId, rpc_error_codes::BoxError};
 use tokio::sync::oneshot;
@@ -165,9 +165,13 @@ impl ReplicaConnections {
     }
 
     /// The fastest digest that all replicas with a session compute.
-    pub(super) fn hash(&self) -> HashAlgorithm {
+    pub(super) fn hash(&self) -> RangeDigestAlgorithm {
         let mut clients = self.all.values().filter_map(|peer| peer.client.as_deref());
-        if clients.all(ReplicaClient::supports_blake3) { HashAlgorithm::Blake3 } else { HashAlgorithm::Sha256 }
+        if clients.all(ReplicaClient::supports_blake3) {
+            RangeDigestAlgorithm::Blake3
+        } else {
+            RangeDigestAlgorithm::Sha256
+        }
     }
 
     pub(super) fn may_send(&self, bytes: u64) -> BoxFuture<'static, u64> {
@@ -206,9 +210,9 @@ impl ReplicaConnections {
         }
     }
 
-    pub(super) fn submit(&mut self, replica: ReplicaId, request: ReplicaRequest) -> Result<(), ReplicaFailure> {
+    pub(super) fn submit(&mut self, replica: ReplicaId, request: ReplicaRequest) -> Result<(), ReplicaOpError> {
         let client = self.all.get_mut(&replica).and_then(|peer| peer.client.as_mut());
-        client.ok_or_else(|| ReplicaFailure::Io("it cannot be reached".to_owned())).map(|client| client.submit(request))
+        client.ok_or_else(|| ReplicaOpError::Io("it cannot be reached".to_owned())).map(|client| client.submit(request))
     }
 
     pub(super) fn propose(&self, change: InSyncSetChange) {

@@ -28,8 +28,8 @@ use tokio::{
 
 use crate::{
     case::{CASES, FioCase, FioResult},
-    place::{ReplicaFile, VolumeBenchWorkspace},
-    server::BlockServer,
+    place::{BenchReplicaFile, VolumeBenchWorkspace},
+    server::BenchedBlockServer,
 };
 
 /// Compares our block path with others.
@@ -49,7 +49,7 @@ enum VolumeBenchServerRole {
     /// Serves a volume with a local replica and optional remote ones, one client at a time.
     Volume(serve::ServeBenchVolumeArgs),
     /// Hosts a replica for another node's volume.
-    Beyond(serve::RemoteReplicaArgs),
+    Beyond(serve::ServeRemoteReplicaArgs),
     /// Takes a lab down that was left behind.
     Sweep {
         /// Its name.
@@ -71,7 +71,7 @@ struct VolumeBenchOptions {
     cases: Vec<String>,
     /// Only this server; may be given several times [default: all but pollux-ring, pollux-threads and qemu-nbd-io-uring].
     #[arg(long = "server", value_enum)]
-    servers: Vec<BlockServer>,
+    servers: Vec<BenchedBlockServer>,
     #[command(flatten)]
     cables: LinkShaping,
     /// A directory for the files, on the file system to be measured; up to 10 GiB.
@@ -132,12 +132,13 @@ fn run_role(role: VolumeBenchServerRole) -> Result<()> {
 }
 
 fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: &Handle) -> Result<()> {
-    let servers = if options.servers.is_empty() { BlockServer::DEFAULTS.to_vec() } else { options.servers.clone() };
+    let servers =
+        if options.servers.is_empty() { BenchedBlockServer::DEFAULTS.to_vec() } else { options.servers.clone() };
     let wanted = |case: &&FioCase| options.cases.is_empty() || options.cases.iter().any(|name| name == case.name);
     let cases: Vec<FioCase> = CASES.iter().filter(wanted).copied().collect();
     let pairs = || cases.iter().flat_map(|case| servers.iter().map(move |server| (*server, *case)));
     let measured = || pairs().filter(|(server, case)| server.applies_to(*case));
-    let mut files: Vec<ReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
+    let mut files: Vec<BenchReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
     files.sort_unstable();
     files.dedup();
     let bytes: u64 = files.iter().map(|file| file.size()).sum();

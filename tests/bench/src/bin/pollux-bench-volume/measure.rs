@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::{
     case::{FioCase, FioResult, WARM_UP_PATTERN},
     place::{SIZE_BYTES, VolumeBenchWorkspace, WIDE_BYTES},
-    server::{BlockServer, ServerKind},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
     start::{address, start},
 };
 
@@ -31,19 +31,22 @@ const ACK_BYTES: usize = 16;
 
 pub(crate) fn measure(
     workspace: &VolumeBenchWorkspace,
-    server: BlockServer,
+    server: BenchedBlockServer,
     case: FioCase,
     seconds: u64,
     runtime: &Handle,
 ) -> Result<FioResult> {
     workspace.sync_and_cache(server, case)?;
     let result = match server.kind() {
-        ServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
-        ServerKind::RawDisk => {
+        BenchedBlockServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
+        BenchedBlockServerKind::RawDisk => {
             let file = server.files(case).first().map(|file| workspace.data(*file)).context("a file")?;
             fio(case, seconds, "io_uring", &format!("--filename={}", file.display()))
         }
-        ServerKind::Bare | ServerKind::Volume(_) | ServerKind::Peer | ServerKind::QemuMirror => {
+        BenchedBlockServerKind::Bare
+        | BenchedBlockServerKind::Volume(_)
+        | BenchedBlockServerKind::Peer
+        | BenchedBlockServerKind::QemuMirror => {
             start(workspace, server, case, runtime).and_then(|()| measure_nbd(workspace, case, seconds))
         }
     };

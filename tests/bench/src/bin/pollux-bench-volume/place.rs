@@ -17,12 +17,12 @@ use parking_lot::Mutex;
 use pollux_bench::{ChildGuard, RandomData};
 use pollux_chaos::lab::teardown_watchdog::TeardownWatchdog;
 use pollux_disk::{IoEngineKind, Pool};
-use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName};
+use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabName, LabNamespaceHost};
 use pollux_link::{ClusterCa, PeerRole};
 use pollux_volume::ReplicaPath;
 use pollux_wire::id::{ClusterId, NodeId};
 
-use crate::{case::FioCase, server::BlockServer};
+use crate::{case::FioCase, server::BenchedBlockServer};
 
 /// The name of each replica in its pool.
 pub(crate) const NAME: &str = "bench";
@@ -39,7 +39,7 @@ const SWEEP: &str = r#""$0" sweep --lab "$1"; rm -rf "$2""#;
 
 /// A replica in a pool of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReplicaFile {
+pub(crate) enum BenchReplicaFile {
     Single,
     PairLocal,
     PairRemote,
@@ -49,7 +49,7 @@ pub(crate) enum ReplicaFile {
     Wide,
 }
 
-impl ReplicaFile {
+impl BenchReplicaFile {
     fn name(self) -> &'static str {
         match self {
             Self::Single => "alone",
@@ -96,11 +96,11 @@ impl VolumeBenchWorkspace {
         Ok(Self { directory, path, lab, sweeper, servers })
     }
 
-    pub(crate) fn pool(&self, file: ReplicaFile) -> PathBuf {
+    pub(crate) fn pool(&self, file: BenchReplicaFile) -> PathBuf {
         self.path.join(file.name())
     }
 
-    pub(crate) fn data(&self, file: ReplicaFile) -> PathBuf {
+    pub(crate) fn data(&self, file: BenchReplicaFile) -> PathBuf {
         self.pool(file).join(NAME).join("data")
     }
 
@@ -118,7 +118,7 @@ impl VolumeBenchWorkspace {
     }
 
     /// Creates replicas with identical non-zero data.
-    pub(crate) fn fill(&self, files: &[ReplicaFile]) -> Result<()> {
+    pub(crate) fn fill(&self, files: &[BenchReplicaFile]) -> Result<()> {
         let mut outs = Vec::new();
         for file in files {
             fs::create_dir(self.pool(*file))?;
@@ -158,7 +158,7 @@ impl VolumeBenchWorkspace {
         Ok(())
     }
 
-    pub(crate) fn node(&self, node: u8) -> Result<LabHost> {
+    pub(crate) fn node(&self, node: u8) -> Result<LabNamespaceHost> {
         Ok(Lab::open(&self.lab)?.host(&format!("n{node}"))?)
     }
 
@@ -214,7 +214,7 @@ impl VolumeBenchWorkspace {
     }
 
     /// Puts everything that the run before has written on the disk, and everything that the case reads or writes over into memory.
-    pub(crate) fn sync_and_cache(&self, server: BlockServer, case: FioCase) -> Result<()> {
+    pub(crate) fn sync_and_cache(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
         for file in server.files(case) {
             let mut data = fs::File::open(self.data(*file))?;
             data.sync_all()?;
@@ -224,7 +224,7 @@ impl VolumeBenchWorkspace {
     }
 
     /// Checks that a replicating server left all replicas identical.
-    pub(crate) fn compare(&self, server: BlockServer, case: FioCase) -> Result<()> {
+    pub(crate) fn compare(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
         let [first, others @ ..] = server.files(case) else { return Ok(()) };
         for other in others {
             let (mut one, mut two) = (fs::File::open(self.data(*first))?, fs::File::open(self.data(*other))?);

@@ -22,12 +22,12 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use pollux_disk::{
-    Disk, IoEngineKind, Pool,
+    BlockBackend, IoEngineKind, Pool,
     nbd::{NbdServeOptions, serve},
 };
 use pollux_link::{
-    AllowedPeerRoles, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerAddress, QuicEndpoint,
-    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, NodeTlsIdentity, PeerAddress, PeerRequestHandler, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_mirror::MirrorLimits;
 use pollux_volume::{
@@ -103,7 +103,7 @@ pub(crate) struct ServeBenchVolumeArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct RemoteReplicaArgs {
+pub(crate) struct ServeRemoteReplicaArgs {
     /// The pool's directory.
     #[arg(long)]
     pool: PathBuf,
@@ -177,7 +177,7 @@ pub(crate) async fn mirrored(options: ServeBenchVolumeArgs) -> Result<()> {
 }
 
 /// Hosts a replica for another node's volume.
-pub(crate) async fn remote_replica(options: RemoteReplicaArgs) -> Result<()> {
+pub(crate) async fn remote_replica(options: ServeRemoteReplicaArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
     let endpoint = listen(options.node, &options.identity, &registry, Some(replica_location(&options.pool)?))?;
     let mut sigterm = signal(SignalKind::terminate())?;
@@ -195,7 +195,7 @@ fn listen(
     registry: &ReplicaRegistry,
     hosted: Option<ReplicaPath>,
 ) -> Result<QuicEndpoint> {
-    let service = Arc::new(ReplicaHostService { registry: registry.clone(), hosted });
+    let service = Arc::new(BenchReplicaService { registry: registry.clone(), hosted });
     Ok(QuicEndpoint::bind(QuicEndpointOptions::new(at, NodeTlsIdentity::load(identity)?), service)?)
 }
 
@@ -204,7 +204,7 @@ fn replica_location(pool: &Path) -> Result<ReplicaPath> {
 }
 
 /// Serves clients until SIGTERM.
-async fn serve_clients(disk: &mut impl Disk, socket: &Path) -> Result<()> {
+async fn serve_clients(disk: &mut impl BlockBackend, socket: &Path) -> Result<()> {
     let listener = UnixListener::bind(socket).context("cannot create the socket")?;
     let mut sigterm = signal(SignalKind::terminate())?;
     let (serve_options, stop) = (NbdServeOptions { name: String::new(), read_only: false }, CancellationToken::new());
@@ -281,20 +281,20 @@ fn reached<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> Conne
     ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written }
 }
 
-struct ReplicaHostService {
+struct BenchReplicaService {
     registry: ReplicaRegistry,
     hosted: Option<ReplicaPath>,
 }
 
 /// Admits any cluster member; the replica's log still fences.
 #[async_trait]
-impl ReplicaSessionAuthorizer for ReplicaHostService {
+impl ReplicaSessionAuthorizer for BenchReplicaService {
     async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
         Ok(self.hosted.clone().ok_or("this node hosts no replica")?)
     }
 }
 
-impl LinkService for ReplicaHostService {
+impl PeerRequestHandler for BenchReplicaService {
     fn allowed(&self, _: u16) -> AllowedPeerRoles {
         AllowedPeerRoles::None
     }
@@ -303,8 +303,8 @@ impl LinkService for ReplicaHostService {
         if kind == REPLICA && self.hosted.is_some() { AllowedPeerRoles::Members } else { AllowedPeerRoles::None }
     }
 
-    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::METHOD, "RPCs are not supported")) })
+    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
+        Box::pin(async move { Err(RpcErrorReply::new(rpc_error_codes::METHOD, "RPCs are not supported")) })
     }
 
     fn session(
@@ -321,7 +321,7 @@ impl LinkService for ReplicaHostService {
         })
     }
 
-    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "joining is not supported")) })
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcErrorReply>> {
+        Box::pin(async move { Err(RpcErrorReply::new(rpc_error_codes::TOKEN_UNKNOWN, "joining is not supported")) })
     }
 }

@@ -2,11 +2,11 @@
 
 use clap::ValueEnum;
 
-use crate::{case::FioCase, place::ReplicaFile};
+use crate::{case::FioCase, place::BenchReplicaFile};
 
 /// A server, or something that is measured without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum BlockServer {
+pub(crate) enum BenchedBlockServer {
     /// Our server on one bare replica, with the engine that a daemon would choose: no mirror, no log.
     Pollux,
     /// The same, by io_uring.
@@ -34,7 +34,7 @@ pub(crate) enum BlockServer {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerKind {
+pub(crate) enum BenchedBlockServerKind {
     /// Our server on a bare replica.
     Bare,
     /// A volume with so many replicas.
@@ -45,7 +45,7 @@ pub(crate) enum ServerKind {
     RawLink,
 }
 
-impl BlockServer {
+impl BenchedBlockServer {
     pub(crate) const DEFAULTS: [Self; 9] = [
         Self::Pollux,
         Self::QemuNbd,
@@ -75,44 +75,63 @@ impl BlockServer {
         }
     }
 
-    pub(crate) fn kind(self) -> ServerKind {
+    pub(crate) fn kind(self) -> BenchedBlockServerKind {
         match self {
-            Self::Pollux | Self::PolluxRing | Self::PolluxThreads => ServerKind::Bare,
-            Self::QemuNbd | Self::QemuNbdIoUring | Self::NbdkitFile => ServerKind::Peer,
-            Self::Replicas1 => ServerKind::Volume(1),
-            Self::Replicas2 => ServerKind::Volume(2),
-            Self::Replicas3 => ServerKind::Volume(3),
-            Self::QemuMirror => ServerKind::QemuMirror,
-            Self::RawDisk => ServerKind::RawDisk,
-            Self::RawLink => ServerKind::RawLink,
+            Self::Pollux | Self::PolluxRing | Self::PolluxThreads => BenchedBlockServerKind::Bare,
+            Self::QemuNbd | Self::QemuNbdIoUring | Self::NbdkitFile => BenchedBlockServerKind::Peer,
+            Self::Replicas1 => BenchedBlockServerKind::Volume(1),
+            Self::Replicas2 => BenchedBlockServerKind::Volume(2),
+            Self::Replicas3 => BenchedBlockServerKind::Volume(3),
+            Self::QemuMirror => BenchedBlockServerKind::QemuMirror,
+            Self::RawDisk => BenchedBlockServerKind::RawDisk,
+            Self::RawLink => BenchedBlockServerKind::RawLink,
         }
     }
 
     /// True if it needs more than one node.
     pub(crate) fn is_multi_node(self) -> bool {
-        matches!(self.kind(), ServerKind::Volume(2..) | ServerKind::QemuMirror | ServerKind::RawLink)
+        matches!(
+            self.kind(),
+            BenchedBlockServerKind::Volume(2..) | BenchedBlockServerKind::QemuMirror | BenchedBlockServerKind::RawLink
+        )
     }
 
     /// True if the case is meaningful for it. Reads are always local, so the replica count does not affect them.
     pub(crate) fn applies_to(self, case: FioCase) -> bool {
         match self.kind() {
-            ServerKind::Volume(1) | ServerKind::Bare if case.wide => true,
+            BenchedBlockServerKind::Volume(1) | BenchedBlockServerKind::Bare if case.wide => true,
             _ if case.wide => false,
-            ServerKind::Bare | ServerKind::Volume(1 | 2) | ServerKind::QemuMirror if case.cold => true,
+            BenchedBlockServerKind::Bare
+            | BenchedBlockServerKind::Volume(1 | 2)
+            | BenchedBlockServerKind::QemuMirror
+                if case.cold =>
+            {
+                true
+            }
             _ if case.cold => false,
-            ServerKind::Bare | ServerKind::Peer | ServerKind::Volume(1) => true,
-            ServerKind::Volume(_) | ServerKind::QemuMirror | ServerKind::RawDisk | ServerKind::RawLink => !case.reads,
+            BenchedBlockServerKind::Bare | BenchedBlockServerKind::Peer | BenchedBlockServerKind::Volume(1) => true,
+            BenchedBlockServerKind::Volume(_)
+            | BenchedBlockServerKind::QemuMirror
+            | BenchedBlockServerKind::RawDisk
+            | BenchedBlockServerKind::RawLink => !case.reads,
         }
     }
 
     /// The files that it uses, and leaves identical. The first is on the node where the guest would be.
-    pub(crate) fn files(self, case: FioCase) -> &'static [ReplicaFile] {
+    pub(crate) fn files(self, case: FioCase) -> &'static [BenchReplicaFile] {
         match self.kind() {
-            ServerKind::Bare | ServerKind::Volume(1) if case.wide => &[ReplicaFile::Wide],
-            ServerKind::Bare | ServerKind::Peer | ServerKind::RawDisk | ServerKind::Volume(1) => &[ReplicaFile::Single],
-            ServerKind::Volume(2) | ServerKind::QemuMirror => &[ReplicaFile::PairLocal, ReplicaFile::PairRemote],
-            ServerKind::Volume(_) => &[ReplicaFile::TripleLocal, ReplicaFile::TripleSecond, ReplicaFile::TripleThird],
-            ServerKind::RawLink => &[],
+            BenchedBlockServerKind::Bare | BenchedBlockServerKind::Volume(1) if case.wide => &[BenchReplicaFile::Wide],
+            BenchedBlockServerKind::Bare
+            | BenchedBlockServerKind::Peer
+            | BenchedBlockServerKind::RawDisk
+            | BenchedBlockServerKind::Volume(1) => &[BenchReplicaFile::Single],
+            BenchedBlockServerKind::Volume(2) | BenchedBlockServerKind::QemuMirror => {
+                &[BenchReplicaFile::PairLocal, BenchReplicaFile::PairRemote]
+            }
+            BenchedBlockServerKind::Volume(_) => {
+                &[BenchReplicaFile::TripleLocal, BenchReplicaFile::TripleSecond, BenchReplicaFile::TripleThird]
+            }
+            BenchedBlockServerKind::RawLink => &[],
         }
     }
 }

@@ -8,15 +8,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use pollux_qemu::Qmp;
+use pollux_qemu::QmpClient;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use crate::{
     case::FioCase,
-    place::{ReplicaFile, VolumeBenchWorkspace},
-    server::{BlockServer, ServerKind},
+    place::{BenchReplicaFile, VolumeBenchWorkspace},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
 };
 
 /// Port on which ours listen, on the network between the nodes.
@@ -32,17 +32,17 @@ const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 /// Starts `server`, ready to be measured.
 pub(crate) fn start(
     workspace: &VolumeBenchWorkspace,
-    server: BlockServer,
+    server: BenchedBlockServer,
     case: FioCase,
     runtime: &Handle,
 ) -> Result<()> {
     let Some(first) = server.files(case).first().copied() else { return Ok(()) };
     let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
     match server.kind() {
-        ServerKind::Bare => {
-            let engine = if server == BlockServer::PolluxRing {
+        BenchedBlockServerKind::Bare => {
+            let engine = if server == BenchedBlockServer::PolluxRing {
                 "ring"
-            } else if server == BlockServer::PolluxThreads {
+            } else if server == BenchedBlockServer::PolluxThreads {
                 "threads"
             } else {
                 "best"
@@ -52,27 +52,27 @@ pub(crate) fn start(
             command.arg("--pool").arg(workspace.pool(first)).arg("--socket").arg(workspace.socket());
             workspace.start(server.name(), true, command, is_ready)
         }
-        ServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
-        ServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
-        ServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
-        ServerKind::RawDisk | ServerKind::RawLink => Ok(()),
+        BenchedBlockServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
+        BenchedBlockServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
+        BenchedBlockServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
+        BenchedBlockServerKind::RawDisk | BenchedBlockServerKind::RawLink => Ok(()),
     }
 }
 
-fn peer(server: BlockServer, workspace: &VolumeBenchWorkspace, file: ReplicaFile) -> Command {
-    if server == BlockServer::NbdkitFile {
+fn peer(server: BenchedBlockServer, workspace: &VolumeBenchWorkspace, file: BenchReplicaFile) -> Command {
+    if server == BenchedBlockServer::NbdkitFile {
         let mut command = Command::new("nbdkit");
         command.args(["--foreground", "--unix"]).arg(workspace.socket()).arg("file").arg(workspace.data(file));
         return command;
     }
-    let aio = if server == BlockServer::QemuNbd { "threads" } else { "io_uring" };
+    let aio = if server == BenchedBlockServer::QemuNbd { "threads" } else { "io_uring" };
     let mut command = Command::new("qemu-nbd");
     command.args(["--persistent", "--format=raw", "--cache=writeback", "--aio", aio]);
     command.arg("--socket").arg(workspace.socket()).arg(workspace.data(file));
     command
 }
 
-fn volume(workspace: &VolumeBenchWorkspace, server: BlockServer, case: FioCase, replicas: u64) -> Result<()> {
+fn volume(workspace: &VolumeBenchWorkspace, server: BenchedBlockServer, case: FioCase, replicas: u64) -> Result<()> {
     // Higher than any before it, as the replicas' logs demand.
     static GENERATION: AtomicU64 = AtomicU64::new(0);
     let generation = GENERATION.fetch_add(1, Ordering::Relaxed) + 1;
@@ -99,7 +99,7 @@ fn volume(workspace: &VolumeBenchWorkspace, server: BlockServer, case: FioCase, 
 
 /// Sets up QEMU's mirror as documented: the files are synced before measuring, and then each write reaches both before
 /// it completes.
-fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[ReplicaFile], runtime: &Handle) -> Result<()> {
+fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[BenchReplicaFile], runtime: &Handle) -> Result<()> {
     let [local, remote] = files else { unreachable!("it has two") };
     let at = address(2, NBD_PORT);
     let (ip, port) = (at.ip().to_string(), at.port().to_string());
@@ -134,7 +134,7 @@ fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[ReplicaFile], runtime:
 /// Starts the job, and waits until both are equal.
 async fn sync_mirror(control: UnixStream) -> Result<()> {
     let tasks = TaskTracker::new();
-    let qmp = Qmp::connect(control, &tasks).await?;
+    let qmp = QmpClient::connect(control, &tasks).await?;
     let job = json!({
         "job-id": "mirror", "device": "disk", "target": "there", "sync": "full", "copy-mode": "write-blocking",
     });

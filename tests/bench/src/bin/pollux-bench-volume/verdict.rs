@@ -4,35 +4,41 @@ use pollux_bench::BenchRow;
 
 use crate::{
     case::{FioCase, FioMetric, FioResult},
-    server::{BlockServer, ServerKind},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
 };
 
 /// One measurement.
-pub(crate) type Measurement = (BlockServer, FioCase, FioResult);
+pub(crate) type Measurement = (BenchedBlockServer, FioCase, FioResult);
 
-fn median(results: &[Measurement], server: BlockServer, case: FioCase, metric: FioMetric) -> Option<f64> {
+fn median(results: &[Measurement], server: BenchedBlockServer, case: FioCase, metric: FioMetric) -> Option<f64> {
     let of = results.iter().filter(|it| it.0 == server && it.1 == case);
     pollux_bench::median(of.map(|it| it.2.value(metric)))
 }
 
 /// Each of our servers with its baseline, and the suffix for the row's case name.
-fn comparisons(servers: &[BlockServer]) -> Vec<(BlockServer, BlockServer, &'static str)> {
-    let bare = servers.iter().find(|it| it.kind() == ServerKind::Bare).copied();
+fn comparisons(servers: &[BenchedBlockServer]) -> Vec<(BenchedBlockServer, BenchedBlockServer, &'static str)> {
+    let bare = servers.iter().find(|it| it.kind() == BenchedBlockServerKind::Bare).copied();
     let mut all = Vec::new();
     if let Some(bare) = bare {
-        let others =
-            servers.iter().filter(|it| **it != bare && matches!(it.kind(), ServerKind::Peer | ServerKind::Bare));
+        let others = servers.iter().filter(|it| {
+            **it != bare && matches!(it.kind(), BenchedBlockServerKind::Peer | BenchedBlockServerKind::Bare)
+        });
         all.extend(others.map(|other| (bare, *other, "")));
-        all.push((BlockServer::Replicas1, bare, "-replicas1"));
+        all.push((BenchedBlockServer::Replicas1, bare, "-replicas1"));
     }
-    let peers = [BlockServer::Replicas1, BlockServer::QemuMirror, BlockServer::RawDisk, BlockServer::RawLink];
-    all.extend(peers.map(|peer| (BlockServer::Replicas2, peer, "-replicas2")));
-    all.push((BlockServer::Replicas3, BlockServer::Replicas2, "-replicas3"));
+    let peers = [
+        BenchedBlockServer::Replicas1,
+        BenchedBlockServer::QemuMirror,
+        BenchedBlockServer::RawDisk,
+        BenchedBlockServer::RawLink,
+    ];
+    all.extend(peers.map(|peer| (BenchedBlockServer::Replicas2, peer, "-replicas2")));
+    all.push((BenchedBlockServer::Replicas3, BenchedBlockServer::Replicas2, "-replicas3"));
     all
 }
 
 /// The medians of our servers and their baselines.
-pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[BlockServer]) -> Vec<BenchRow> {
+pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[BenchedBlockServer]) -> Vec<BenchRow> {
     let mut rows = Vec::new();
     for case in cases {
         for (ours, peer, suffix) in comparisons(servers) {
@@ -53,15 +59,15 @@ pub(crate) fn verdicts(results: &[Measurement], cases: &[FioCase]) -> Vec<String
     for case in cases {
         let metric = case.metrics()[0];
         let of = |server| median(results, server, *case, metric);
-        let named = |server: BlockServer| Some((of(server)?, server.name()));
-        let disk = of(BlockServer::RawDisk).map(|rate| (rate, "the disk, slower than the link"));
-        let link = of(BlockServer::RawLink).map(|rate| (rate, "the link, slower than the disk"));
+        let named = |server: BenchedBlockServer| Some((of(server)?, server.name()));
+        let disk = of(BenchedBlockServer::RawDisk).map(|rate| (rate, "the disk, slower than the link"));
+        let link = of(BenchedBlockServer::RawLink).map(|rate| (rate, "the link, slower than the disk"));
         let slower =
             disk.zip(link).filter(|_| !case.small).map(|(disk, link)| if disk.0 <= link.0 { disk } else { link });
         let targets = [
-            (BlockServer::Pollux, named(BlockServer::QemuNbd), 1.0),
-            (BlockServer::Replicas2, slower, 0.8),
-            (BlockServer::Replicas2, named(BlockServer::QemuMirror), 1.2),
+            (BenchedBlockServer::Pollux, named(BenchedBlockServer::QemuNbd), 1.0),
+            (BenchedBlockServer::Replicas2, slower, 0.8),
+            (BenchedBlockServer::Replicas2, named(BenchedBlockServer::QemuMirror), 1.2),
         ];
         for (ours, peer, least) in targets {
             let Some((value, (peer, name))) = of(ours).zip(peer) else { continue };
@@ -82,7 +88,7 @@ mod tests {
     use super::*;
     use crate::case::CASES;
 
-    fn measurement(server: BlockServer, case: FioCase, figure: f64) -> Measurement {
+    fn measurement(server: BenchedBlockServer, case: FioCase, figure: f64) -> Measurement {
         (server, case, FioResult { iops: figure, mb_per_s: figure, p99_us: 100.0 })
     }
 
@@ -91,10 +97,10 @@ mod tests {
         let case = CASES[5];
         let all = |disk, link, mirror| {
             [
-                measurement(BlockServer::Replicas2, case, 800.0),
-                measurement(BlockServer::RawDisk, case, disk),
-                measurement(BlockServer::RawLink, case, link),
-                measurement(BlockServer::QemuMirror, case, mirror),
+                measurement(BenchedBlockServer::Replicas2, case, 800.0),
+                measurement(BenchedBlockServer::RawDisk, case, disk),
+                measurement(BenchedBlockServer::RawLink, case, link),
+                measurement(BenchedBlockServer::QemuMirror, case, mirror),
             ]
         };
         let verdicts = |disk, link, mirror| verdicts(&all(disk, link, mirror), &[case]);
@@ -109,9 +115,12 @@ mod tests {
     #[test]
     fn unmeasured_server_has_no_verdict_or_row() {
         let case = CASES[1];
-        let one = [measurement(BlockServer::Pollux, case, 10.0), measurement(BlockServer::Replicas1, case, 9.0)];
+        let one = [
+            measurement(BenchedBlockServer::Pollux, case, 10.0),
+            measurement(BenchedBlockServer::Replicas1, case, 9.0),
+        ];
         assert!(verdicts(&one, &[case]).is_empty());
-        let rows = rows(&one, &[case], &[BlockServer::Pollux, BlockServer::Replicas1]);
+        let rows = rows(&one, &[case], &[BenchedBlockServer::Pollux, BenchedBlockServer::Replicas1]);
         assert_eq!(rows.len(), 2, "{rows:?}");
         assert_eq!((&*rows[0].case, rows[0].ratio, rows[0].peer_name), ("rand-write-4k-qd16-replicas1", 0.9, "pollux"));
     }

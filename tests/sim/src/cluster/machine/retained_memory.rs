@@ -4,9 +4,9 @@ use pollux_memory::PageSet;
 use pollux_replication::{PagedMemory, ReplicableGuest, RetainedMemoryInfo};
 use pollux_state::id::OpId;
 
-use super::{super::ClusterSimNegativeControl, SimMachine};
+use super::{super::ClusterSimNegativeControl, SimQemu};
 
-impl SimMachine {
+impl SimQemu {
     /// Registers the memory for retention, unless the machine has exited.
     pub(super) fn retain_memory(&self, trace: Option<(OpId, PageSet)>) {
         if !self.exited.is_cancelled() {

@@ -14,7 +14,7 @@ use pollux_state::id::{NodeId, OpId};
 
 use super::{
     super::{ClusterSimMilestone, ClusterSimNegativeControl},
-    COMMAND_MS, LAUNCH_MS, SimMachine,
+    COMMAND_MS, LAUNCH_MS, SimQemu,
 };
 
 /// Shortest and longest time in which devices are saved, in milliseconds.
@@ -31,7 +31,7 @@ pub(super) fn exited_error() -> GuestOperationError {
 }
 
 #[async_trait]
-impl ReplicableGuest for SimMachine {
+impl ReplicableGuest for SimQemu {
     fn memory(&self) -> Arc<dyn PagedMemory> {
         self.memory.clone()
     }
@@ -189,7 +189,7 @@ impl ReplicableGuest for SimMachine {
     fn prepend_console(&self, _: &ConsoleLog) {}
 }
 
-impl SimMachine {
+impl SimQemu {
     /// Gives every reader what was written since the last scan; `false`: nobody tracks.
     pub(super) fn distribute_dirty(&self) -> bool {
         let mut found = PageSet::empty(self.memory.pages());

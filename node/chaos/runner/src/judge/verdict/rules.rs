@@ -6,7 +6,7 @@ use crate::{
         ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, LinearizabilityResult, ObservedOutage, OutageLimits,
         PostFaultRecoveryResult, SplitBrainCheck,
     },
-    lab::guests::LabGuestProtection,
+    lab::guest_definitions::LabGuestProtection,
     output::formatting::format_ms,
 };
 

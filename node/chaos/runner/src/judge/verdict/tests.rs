@@ -4,7 +4,7 @@ use crate::{
     judge::record::{
         FaultEffectOnVm, LinearizabilityResult, ObservedOutage, OutagePhase, PostFaultRecoveryResult, SplitBrainCheck,
     },
-    lab::guests::LabGuestProtection,
+    lab::guest_definitions::LabGuestProtection,
 };
 
 /// A VM in a round that did it no harm.

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use super::tables::table;
 use crate::{
     judge::record::{ChaosRunRecord, FaultEffectOnVm, ObservedOutage},
-    lab::guests::LabGuestProtection,
+    lab::guest_definitions::LabGuestProtection,
     output::formatting::format_ms,
 };
 

@@ -1,5 +1,7 @@
 use super::*;
-use crate::{fixtures::example_record, judge::record::PostFaultRecoveryResult, lab::guests::LabGuestProtection};
+use crate::{
+    fixtures::example_record, judge::record::PostFaultRecoveryResult, lab::guest_definitions::LabGuestProtection,
+};
 
 /// The names of all tags in their order; one that ends has a slash. Text has no angle brackets, as it is escaped.
 fn tags(page: &str) -> Vec<&str> {

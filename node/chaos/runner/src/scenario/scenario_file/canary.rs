@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, str::FromStr};
 use pollux_probe::guest_connection::TCP_PORT;
 
 use super::{ProbeAddress, ScenarioWatchedVm, value_error::ScenarioValueError};
-use crate::lab::guests::LabGuestProtection;
+use crate::lab::guest_definitions::LabGuestProtection;
 
 /// Longest name of a bridge, as the kernel has it.
 const BRIDGE_MAX: usize = 15;

@@ -6,7 +6,7 @@ use pollux_state::chaos::FaultKind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::{FaultTarget, ScenarioFaultEntry, lasts};
-use crate::{judge::record::WatchedVmRecord, lab::guests::LabGuestProtection};
+use crate::{judge::record::WatchedVmRecord, lab::guest_definitions::LabGuestProtection};
 
 /// The default kinds: those that can take a VM's host away.
 const KINDS: [FaultKind; 3] = [FaultKind::Kill, FaultKind::Pause, FaultKind::Cut];

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::{fixtures::watched_vms, lab::guests::LabGuestProtection};
+use crate::{fixtures::watched_vms, lab::guest_definitions::LabGuestProtection};
 
 const EXAMPLE: &str = r#"
 seed = 7

@@ -7,15 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{
-    Disk,
+    BlockBackend,
     nbd::{NbdExit, NbdServeOptions, serve},
 };
 use pollux_qemu::{has_keys, is_variable_store};
 use pollux_replication::GuestResult;
 use pollux_state::id::VolumeId;
 use pollux_volume::{
-    FirmwareFlash, FirmwareFlashHandle, FlashInitError, QemuFacingDrive, TpmSaveTask, TpmStateError, load_state,
-    prepare,
+    FirmwareNvram, NvramInitError, NvramSaveObserver, QemuFacingDrive, TpmSaveTask, TpmStateError, load_state, prepare,
 };
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::{
@@ -40,7 +39,7 @@ pub(super) enum FirmwareOrTpmVolumeError {
     #[error("it is no longer being served")]
     Stopped,
     #[error("{}", error_chain(.0))]
-    Variables(#[from] FlashInitError),
+    Variables(#[from] NvramInitError),
     #[error("{}", error_chain(.0))]
     Tpm(#[from] TpmStateError),
 }
@@ -83,7 +82,7 @@ impl DriveServer {
         template: Bytes,
         secure_boot: bool,
         standby: bool,
-        ready: oneshot::Sender<Result<FirmwareFlashHandle, FirmwareOrTpmVolumeError>>,
+        ready: oneshot::Sender<Result<NvramSaveObserver, FirmwareOrTpmVolumeError>>,
     ) {
         let content = if standby {
             // The machine forgets them when it loads its state.
@@ -101,7 +100,7 @@ impl DriveServer {
                 Err(error) => return drop(ready.send(Err(error.into()))),
             }
         };
-        let (mut flash, handle) = FirmwareFlash::new(drive, content);
+        let (mut flash, handle) = FirmwareNvram::new(drive, content);
         // A caller that stopped waiting also closes QEMU's end.
         let _ = ready.send(Ok(handle));
         let (vm, volume) = (self.vm.clone(), self.volume.to_string());
@@ -135,7 +134,7 @@ impl DriveServer {
         }
     }
 
-    async fn serve(self, disk: &mut impl Disk) {
+    async fn serve(self, disk: &mut impl BlockBackend) {
         let Self { mut ours, mut reconnects, stop, vm, volume, read_only, .. } = self;
         let volume = volume.to_string();
         let options = NbdServeOptions { name: String::new(), read_only };

@@ -10,7 +10,7 @@ use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, QmpError};
 use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{
     id::Generation,
-    vm::{Disk, HotpluggableDevice, Nic, VmSpec},
+    vm::{AttachedDisk, HotpluggableDevice, Nic, VmSpec},
 };
 use tokio::{
     sync::MutexGuard,
@@ -46,11 +46,11 @@ impl QemuGuest {
                 let plug = |socket| {
                     self.machine.plug_disk(DiskNbdSocket { slot, serial: self.drives.serial(*volume), socket })
                 };
-                self.plug_volume(generation, Disk::data(*volume), Some(slot), plug).await
+                self.plug_volume(generation, AttachedDisk::data(*volume), Some(slot), plug).await
             }
             HotpluggableDevice::Disc(volume, drive) => {
                 let insert = |socket| self.machine.insert_iso(CdromNbdSocket { drive: *drive, socket });
-                self.plug_volume(generation, Disk::iso(*volume, *drive), None, insert).await
+                self.plug_volume(generation, AttachedDisk::iso(*volume, *drive), None, insert).await
             }
             HotpluggableDevice::Nic(nic) => {
                 let (nic, slot) = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).ok_or_else(not_in_spec)?;
@@ -63,7 +63,7 @@ impl QemuGuest {
     async fn plug_volume<F: Future<Output = Result<(), QmpError>>>(
         &self,
         generation: Generation,
-        disk: Disk,
+        disk: AttachedDisk,
         slot: Option<usize>,
         plug: impl FnOnce(OwnedFd) -> F,
     ) -> Result<(), HotplugError> {

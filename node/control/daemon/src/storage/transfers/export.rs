@@ -7,7 +7,7 @@
 use std::{fs::File, path::Path, sync::Arc};
 
 use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, TransferKind, TransferView};
-use pollux_http::{Backend as _, caller::with_caller};
+use pollux_http::{ApiBackend as _, caller::with_caller};
 use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
     ClusterState,
@@ -18,13 +18,13 @@ use tokio::sync::watch;
 
 use super::{COPYING, absolute, blocking, export_file::ExportFile, finish_transfer, with_progress};
 use crate::{
-    api_helpers::{Api, hold_error, reject_on_witness},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, hold_error, reject_on_witness},
+    daemon::DaemonContext,
     jobs::TransferProgress,
     storage::find_volume,
 };
 
-impl Api {
+impl DaemonApiService {
     pub(in crate::storage) async fn export(&self, name: &str, request: ExportVolume) -> Result<TransferView, ApiError> {
         reject_on_witness(&self.0, "read a volume")?;
         // Reading a volume requires a hold, which needs a quorum.
@@ -119,7 +119,7 @@ fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<Incre
     Ok(IncrementalExportBase { id: found.id, size: found.size, name: found.name.clone() })
 }
 
-async fn run_export(daemon: &Daemon, export: &ExportJob, reporter: &TransferProgress) -> Result<(), ApiError> {
+async fn run_export(daemon: &DaemonContext, export: &ExportJob, reporter: &TransferProgress) -> Result<(), ApiError> {
     let path = export.path.clone();
     let file =
         blocking(move || ExportFile::create(path.as_ref()).map_err(|error| create_error(&path, &error))).await??;
@@ -144,7 +144,7 @@ fn create_error(path: &str, error: &std::io::Error) -> ApiError {
 }
 
 async fn copy_out(
-    daemon: &Daemon,
+    daemon: &DaemonContext,
     export: &ExportJob,
     file: Arc<File>,
     reporter: &TransferProgress,

@@ -26,8 +26,8 @@ use super::{
     with_progress,
 };
 use crate::{
-    api_helpers::{Api, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
-    daemon::Daemon,
+    api_helpers::{DaemonApiService, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
+    daemon::DaemonContext,
     jobs::TransferProgress,
     storage::{discard_volumes, find_pool_ids, pools, wait_created},
 };
@@ -64,7 +64,7 @@ impl PreparedImport {
     }
 }
 
-impl Api {
+impl DaemonApiService {
     pub(in crate::storage) async fn import(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
         let prepared = self.prepare_import(&*self.state().await, name, &request).await?;
         let now = self.0.wall.now();
@@ -207,7 +207,7 @@ impl Api {
 }
 
 /// The file that a request names: an upload, or one of this host.
-fn resolve_file(daemon: &Daemon, path: &String) -> Result<PathBuf, ApiError> {
+fn resolve_file(daemon: &DaemonContext, path: &String) -> Result<PathBuf, ApiError> {
     daemon.uploads.file_of(path).unwrap_or_else(|| check_host_paths([path]).and(absolute(path)).map(PathBuf::from))
 }
 
@@ -224,7 +224,7 @@ fn size(request: &ImportVolume, image: u64) -> Result<u64, ApiError> {
 }
 
 /// Opens the incremental files, and checks that each follows the previous one.
-async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<IncrementalImage>, ApiError> {
+async fn changes(daemon: &DaemonContext, request: &ImportVolume) -> Result<Vec<IncrementalImage>, ApiError> {
     if request.changes.len() > CHANGES_MAX {
         let reason =
             format!("{} incremental files exceed the limit of {CHANGES_MAX} per import", request.changes.len());
@@ -251,7 +251,7 @@ async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Incremen
 
 /// Waits until all replicas of a new volume exist. Fails if one cannot be created: an import is too slow to gamble on
 /// that.
-async fn wait_for_replicas(daemon: &Daemon, volume: VolumeId) -> Result<(), ApiError> {
+async fn wait_for_replicas(daemon: &DaemonContext, volume: VolumeId) -> Result<(), ApiError> {
     let state = wait_created(daemon, &[volume], CREATE_TIMEOUT_MS).await;
     let Some(it) = state.volumes.get(&volume) else {
         let message = "another user deleted the volume in the meantime";

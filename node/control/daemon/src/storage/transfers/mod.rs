@@ -18,7 +18,7 @@ use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
 use crate::{
-    api_helpers::{Api, starting_error},
+    api_helpers::{DaemonApiService, starting_error},
     jobs::TransferProgress,
 };
 
@@ -30,7 +30,7 @@ const COPYING: &str = "copying";
 /// The phase that applies incremental files.
 const APPLYING: &str = "applying";
 
-impl Api {
+impl DaemonApiService {
     /// Runs work that outlives the client's request.
     pub(crate) fn worker(&self) -> Result<&NodeStorage, ApiError> {
         self.0.volumes().ok_or_else(starting_error)

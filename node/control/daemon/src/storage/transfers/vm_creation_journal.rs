@@ -19,7 +19,7 @@ use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use serde::{Deserialize, Serialize};
 
 use super::blocking;
-use crate::{daemon::Daemon, storage::discard_volumes};
+use crate::{daemon::DaemonContext, storage::discard_volumes};
 
 /// File extension of journals.
 const EXTENSION: &str = "json";
@@ -60,12 +60,12 @@ impl VmCreationJournal {
     }
 
     /// Deletes the created volumes, unless attached to a VM. `false`: some remain.
-    pub(super) async fn undo(&self, daemon: &Daemon) -> bool {
+    pub(super) async fn undo(&self, daemon: &DaemonContext) -> bool {
         self.delete(daemon, |_| true).await
     }
 
     /// Deletes the unattached volumes that match `filter`. `false`: some remain.
-    async fn delete(&self, daemon: &Daemon, filter: fn(&Volume) -> bool) -> bool {
+    async fn delete(&self, daemon: &DaemonContext, filter: fn(&Volume) -> bool) -> bool {
         let state = daemon.applied();
         let made = state.volumes.values().filter(|it| self.covers(it) && filter(it));
         let made: Vec<VolumeId> = made.map(|it| it.id).collect();
@@ -119,7 +119,7 @@ pub(crate) fn load_leftovers(dir: &StateDir) -> Vec<VmCreationJournal> {
 }
 
 /// Deletes the volumes of VMs that earlier daemons did not finish creating. The applied state must be current.
-pub(crate) async fn clean_up(daemon: &Daemon, journals: Vec<VmCreationJournal>) {
+pub(crate) async fn clean_up(daemon: &DaemonContext, journals: Vec<VmCreationJournal>) {
     for journal in journals {
         let vm = &journal.pending.vm;
         if journal.delete(daemon, is_untouched).await {

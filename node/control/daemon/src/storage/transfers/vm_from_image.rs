@@ -22,7 +22,7 @@ use pollux_state::{
 
 use super::{finish_transfer, import::PreparedImport, vm_creation_journal::VmCreationJournal};
 use crate::{
-    api_helpers::{Api, dry_run_commands, refusal_error},
+    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     jobs::TransferProgress,
     storage::{
         find_pool_ids,
@@ -42,7 +42,7 @@ pub(super) struct NewVmVolumePlan {
     pub(super) images: Vec<PreparedImport>,
 }
 
-impl Api {
+impl DaemonApiService {
     /// The pools for the volumes of a new VM whose user names none.
     pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
         choose_pools(self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))

@@ -11,7 +11,7 @@ use pollux_state::{
 
 use super::vm_from_image::{NewVmVolumePlan, check_name_free};
 use crate::{
-    api_helpers::{Api, refusal_error},
+    api_helpers::{DaemonApiService, refusal_error},
     storage::{find_pool_ids, find_volume, pools},
 };
 
@@ -19,7 +19,7 @@ fn is_file(iso: &str) -> bool {
     iso.contains('/')
 }
 
-impl Api {
+impl DaemonApiService {
     pub(in crate::storage) async fn create_with_installer(&self, request: InstallVm) -> Result<TransferView, ApiError> {
         let InstallVm { mut vm, discs: isos, disk_bytes, pools } = request;
         if isos.is_empty() || isos.len() + vm.discs.len() > CDROM_DRIVES.into() {

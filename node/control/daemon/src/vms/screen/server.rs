@@ -16,7 +16,7 @@ use tokio::{sync::Mutex, time::sleep};
 use tokio_util::codec::Framed;
 
 use super::frames;
-use crate::daemon::Daemon;
+use crate::daemon::DaemonContext;
 
 /// Pause after a key. The guest's keyboard holds five strokes, and drops further ones.
 const KEY_PAUSE: Duration = Duration::from_millis(12);
@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Time for the last frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>) {
+pub(super) async fn serve(daemon: Arc<DaemonContext>, vm: VmId, stream: Box<dyn Duplex>) {
     let (out, mut incoming) = Framed::new(stream, console::codec()).split();
     let out = Mutex::new(out);
     let port = daemon.vms().and_then(|vms| vms.console(vm));

@@ -10,7 +10,7 @@ use pollux_http::console::{self, Duplex};
 use pollux_link::PeerAddress;
 use pollux_state::{
     id::{Owner, VmId},
-    vm::{DesiredState, Vm},
+    vm::{DesiredVmState, Vm},
 };
 use pollux_vnc::VncRelay;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_error_codes::RemoteError, rpc_method_numbers};
@@ -24,7 +24,7 @@ use super::{
     frames::{self, PIPE_BYTES, ScreenRequest},
     server,
 };
-use crate::daemon::Daemon;
+use crate::daemon::DaemonContext;
 
 /// Time without a machine after which the screen goes black: longer than a failover, and shorter than a restart on another host.
 const BLANK_AFTER: Duration = Duration::from_secs(3);
@@ -55,13 +55,13 @@ enum VncViewerSessionError {
 }
 
 /// The connection to the VM's owner.
-enum OwnerLink {
+enum VncUpstream {
     Off,
-    Opening(BoxFuture<'static, LinkEvent>),
+    Opening(BoxFuture<'static, VncUpstreamEvent>),
     Open(Box<Session>),
 }
 
-enum LinkEvent {
+enum VncUpstreamEvent {
     Opened(Session),
     Refused(String),
     Frame(Option<ConsoleFrame>),
@@ -72,30 +72,38 @@ pub(super) fn has_screen(vm: &Vm) -> bool {
     vm.spec.screen || vm.next.as_ref().is_some_and(|next| next.screen)
 }
 
-struct ViewerSession {
-    daemon: Arc<Daemon>,
+struct VncRelaySession {
+    daemon: Arc<DaemonContext>,
     vm: VmId,
     name: String,
     relay: VncRelay,
     /// The owner to which `link` leads.
     owner: Option<Owner>,
-    link: OwnerLink,
+    link: VncUpstream,
     /// The time at which the screen goes black without a machine.
     blank_at: Option<Instant>,
     /// The time since which the machine has not confirmed some input.
     unconfirmed: Option<Instant>,
 }
 
-pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) {
+pub(super) async fn follow(daemon: Arc<DaemonContext>, vm: VmId, viewer: DuplexStream) {
     let (relay, name) = (VncRelay::default(), String::new());
-    let mut session =
-        ViewerSession { daemon, vm, name, relay, owner: None, link: OwnerLink::Off, blank_at: None, unconfirmed: None };
+    let mut session = VncRelaySession {
+        daemon,
+        vm,
+        name,
+        relay,
+        owner: None,
+        link: VncUpstream::Off,
+        blank_at: None,
+        unconfirmed: None,
+    };
     if let Err(why) = session.run(viewer).await {
         tracing::debug!(vm = session.name, %why, "a screen viewer disconnected");
     }
 }
 
-impl ViewerSession {
+impl VncRelaySession {
     async fn run(&mut self, viewer: DuplexStream) -> Result<(), VncViewerSessionError> {
         let ((mut viewer, mut writer), mut unsent) = (tokio::io::split(viewer), Bytes::new());
         let mut applied = self.daemon.consensus.watch();
@@ -123,11 +131,11 @@ impl ViewerSession {
                     unsent.clear();
                 },
                 event = self.link.next() => match event {
-                    LinkEvent::Refused(why) => {
+                    VncUpstreamEvent::Refused(why) => {
                         tracing::warn!(vm = self.name, why, "a screen viewer was refused");
                         return Err(RemoteError(why).into());
                     }
-                    LinkEvent::Opened(_) | LinkEvent::Frame(_) => self.handle_event(event),
+                    VncUpstreamEvent::Opened(_) | VncUpstreamEvent::Frame(_) => self.handle_event(event),
                 },
                 () = sleep_until(self.blank_at.unwrap_or_else(Instant::now)), if self.blank_at.is_some() => {
                     self.blank_at = None;
@@ -167,47 +175,48 @@ impl ViewerSession {
         if owner.is_none() {
             let state = match vm.desired {
                 _ if !vm.spec.screen => "has a screen after its restart",
-                DesiredState::Running => "starting",
-                DesiredState::Stopped { .. } => "stopped",
+                DesiredVmState::Running => "starting",
+                DesiredVmState::Stopped { .. } => "stopped",
             };
             self.blank_at = None;
             self.relay.blank(&format!("{} ({state})", self.name));
         }
     }
 
-    fn handle_event(&mut self, event: LinkEvent) {
+    fn handle_event(&mut self, event: VncUpstreamEvent) {
         match event {
-            LinkEvent::Opened(session) => {
-                (self.link, self.blank_at) = (OwnerLink::Open(Box::new(session)), None);
+            VncUpstreamEvent::Opened(session) => {
+                (self.link, self.blank_at) = (VncUpstream::Open(Box::new(session)), None);
                 self.relay.connected(&self.name);
             }
-            LinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
+            VncUpstreamEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
                 if let Err(error) = self.relay.on_machine_data(&bytes) {
                     tracing::warn!(vm = self.name, %error, "reconnecting the screen");
                     self.reconnect(true, OWNER_TIMEOUT);
                 }
             }
-            LinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
+            VncUpstreamEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
                 self.unconfirmed = None;
                 self.relay.ack_input();
             }
-            LinkEvent::Refused(_) | LinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
+            VncUpstreamEvent::Refused(_)
+            | VncUpstreamEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
                 self.reconnect(false, RETRY_DELAY)
             }
-            LinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
-            LinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
+            VncUpstreamEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
+            VncUpstreamEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
         }
     }
 
     fn reconnect(&mut self, may_have_arrived: bool, after: Duration) {
         self.relay.disconnected(may_have_arrived);
         self.blank_at = self.blank_at.or(Some(Instant::now() + BLANK_AFTER));
-        let opening = |owner| OwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
-        self.link = self.owner.map_or(OwnerLink::Off, opening);
+        let opening = |owner| VncUpstream::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
+        self.link = self.owner.map_or(VncUpstream::Off, opening);
     }
 
     async fn flush_input(&mut self) {
-        while let OwnerLink::Open(session) = &mut self.link
+        while let VncUpstream::Open(session) = &mut self.link
             && let Some(message) = self.relay.for_machine()
         {
             if !matches!(timeout(OWNER_TIMEOUT, session.send(frames::encode(message))).await, Ok(Ok(()))) {
@@ -217,13 +226,13 @@ impl ViewerSession {
     }
 }
 
-impl OwnerLink {
+impl VncUpstream {
     /// Cancel-safe.
-    async fn next(&mut self) -> LinkEvent {
+    async fn next(&mut self) -> VncUpstreamEvent {
         match self {
             Self::Off => std::future::pending().await,
             Self::Opening(opening) => opening.await,
-            Self::Open(session) => LinkEvent::Frame(receive(session).await),
+            Self::Open(session) => VncUpstreamEvent::Frame(receive(session).await),
         }
     }
 }
@@ -233,22 +242,22 @@ async fn receive(session: &mut Session) -> Option<ConsoleFrame> {
 }
 
 /// Retries until the owner has a screen to show.
-async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> LinkEvent {
+async fn open(daemon: Arc<DaemonContext>, vm: VmId, owner: Owner, mut after: Duration) -> VncUpstreamEvent {
     loop {
         sleep(std::mem::replace(&mut after, RETRY_DELAY)).await;
         let Some(stream) = connect(&daemon, vm, owner).await else { continue };
         let mut session = Framed::new(stream, console::codec());
         match receive(&mut session).await {
-            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return LinkEvent::Opened(session),
+            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return VncUpstreamEvent::Opened(session),
             Some(ConsoleFrame::Event(ConsoleEvent::Over { again: false, why })) => {
-                return LinkEvent::Refused(why);
+                return VncUpstreamEvent::Refused(why);
             }
             Some(_) | None => {}
         }
     }
 }
 
-async fn connect(daemon: &Arc<Daemon>, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
+async fn connect(daemon: &Arc<DaemonContext>, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
     if node == daemon.identity.node() {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         daemon.vms()?.spawn(server::serve(daemon.clone(), vm, Box::new(theirs)));

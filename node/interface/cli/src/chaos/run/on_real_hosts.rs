@@ -3,7 +3,7 @@
 use pollux_api::FaultForecast;
 use pollux_chaos::{
     cancellation_flag::CancellationFlag, judge::record::ChaosRunRecord, live_run::RealHostChaosRun,
-    options::ChaosRunOptions, scenario::schedule::FaultScript, signals::run_gracefully,
+    options::ChaosRunOptions, scenario::schedule::ScenarioPlayback, signals::run_gracefully,
 };
 
 use super::{finish_run, prepare_outputs, print_progress};
@@ -19,7 +19,7 @@ enum ChaosRunOutcome {
     /// A dry run.
     Planned(Vec<FaultForecast>),
     /// The faults were injected.
-    Executed(Box<(ChaosRunRecord, FaultScript)>),
+    Executed(Box<(ChaosRunRecord, ScenarioPlayback)>),
 }
 
 pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Result<(), CliError> {

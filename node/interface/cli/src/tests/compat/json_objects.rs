@@ -7,12 +7,12 @@ use std::{
 
 use pollux_api::{
     request_codec::{ConsoleQuery, ReadQuery},
-    vm_file::VmFile,
+    vm_file::VmSpecFile,
     *,
 };
 use pollux_lab::{LabDaemonState, LabNodeStatus, LabStatus};
 use pollux_state_dir::{
-    bootstrap::{ClusterInitReport, JoinReport},
+    bootstrap::{ClusterInitReport, NodeJoinReport},
     disaster_recovery_plan::{
         DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
         SurvivorRejoinReport,
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::{ApiContract, NULLABLE, REQUIRED, json_shape::JsonShape};
 
-use crate::{exit::CliError, follow, output, top::ClusterOverview};
+use crate::{exit::CliError, operation_progress, output, top::ClusterOverview};
 
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11)), 7700);
 
@@ -119,7 +119,7 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
         input::<TakeBack>("take-back-vm"),
         input::<TokenRequest>("token-request"),
         input::<VerifyVolume>("verify-volume"),
-        input::<VmFile>("vm-file"),
+        input::<VmSpecFile>("vm-file"),
     ]
 }
 
@@ -128,7 +128,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
     let (text, dir) = (|| "x".to_owned(), PathBuf::new);
     let failure = CliError::from(ApiError::invalid("x").node("x").vm("x").volume("x").pool("x"));
     let founded = ClusterInitReport { cluster: text(), node: text(), listen: ADDRESS, ca: text(), dir: dir() };
-    let joined = JoinReport { cluster: text(), node: text(), id: 2, listen: ADDRESS, dir: dir(), witness: true };
+    let joined = NodeJoinReport { cluster: text(), node: text(), id: 2, listen: ADDRESS, dir: dir(), witness: true };
     let moved = ReaddressReport { listen: ADDRESS, before: ADDRESS, moved: [(ADDRESS, ADDRESS)].into(), dir: dir() };
     let (survivors, lost) = ([(text(), dir())].into(), vec![text()]);
     let recovered =
@@ -192,8 +192,9 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
 /// The result of a migration with all fields set; the reason and the report are optional.
 fn ended_operation() -> JsonShape {
     let whole = JsonShape::of::<OperationView>().example();
-    let summary =
-        JsonShape::from_example(&follow::summary(&serde_json::from_value(whole).expect("an example can be read")));
+    let summary = JsonShape::from_example(&operation_progress::summary(
+        &serde_json::from_value(whole).expect("an example can be read"),
+    ));
     let JsonShape::Object(fields) = summary else { panic!("{summary:?}") };
     let optional = |(name, shape): (String, JsonShape)| match name.as_str() {
         "operation" => (name, shape),

@@ -11,7 +11,7 @@ use std::{
     process::{ExitStatus, Stdio},
 };
 
-use pollux_http::{client::Client, console::Duplex};
+use pollux_http::{client::ApiClient, console::Duplex};
 use pollux_vnc::VncPassword;
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -55,7 +55,7 @@ impl VncListener {
 
 /// Serves viewers until Ctrl-C, or until the one that was started here is closed.
 pub(super) async fn serve(
-    client: &Client,
+    client: &ApiClient,
     name: &str,
     port: Option<u16>,
     password: Option<VncPassword>,
@@ -126,7 +126,7 @@ fn start_viewer(path: &Path) -> Result<Option<Child>, VncViewerProcessError> {
     Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))
 }
 
-async fn proxy(client: Client, name: String, password: Option<VncPassword>, mut viewer: Box<dyn Duplex>) {
+async fn proxy(client: ApiClient, name: String, password: Option<VncPassword>, mut viewer: Box<dyn Duplex>) {
     let admitted = async {
         if let Some(password) = password {
             password.check(&mut viewer).await?;

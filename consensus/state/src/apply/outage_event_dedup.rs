@@ -1,0 +1,38 @@
+//! Turns observations of failed hosts and lost quorums into events, once each.
+
+use alloc::format;
+
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{command::Outcome, outage_event_dedup::NodeOrQuorumChange};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn record_observation(&mut self, what: NodeOrQuorumChange) -> ApplyResult {
+        let node = match what {
+            NodeOrQuorumChange::Down(node) | NodeOrQuorumChange::Up(node) => node,
+            NodeOrQuorumChange::QuorumRestored { .. } => self.proposal.by,
+        };
+        let name = self.node(node)?.name.clone();
+        let (known, members) = (&mut self.state.availability, &self.state.nodes);
+        known.down.retain(|node| members.contains_key(node));
+        known.went_down.retain(|node, _| members.contains_key(node));
+        let text = match what {
+            NodeOrQuorumChange::Down(_) => known.down.insert(node).then(|| {
+                known.went_down.insert(node, self.position.index);
+                format!("node {name} is down: its heartbeats have stopped")
+            }),
+            NodeOrQuorumChange::Up(_) => known.down.remove(&node).then(|| format!("node {name} is up again")),
+            NodeOrQuorumChange::QuorumRestored { lost_ms, applied } => {
+                // If the others could record this node as down meanwhile, they had a quorum.
+                let was_isolated = known.went_down.get(&node).is_some_and(|index| *index > applied);
+                (!was_isolated && known.quorum_restored <= applied).then(|| {
+                    known.quorum_restored = self.position.index;
+                    format!("the quorum is restored; it was lost for {} s, as seen from {name}", lost_ms / 1_000)
+                })
+            }
+        };
+        if let Some(text) = text {
+            self.event(EventSubject::node(node), text);
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,26 @@
+//! Commits the rollback of all volumes of a VM to its last epoch, after a takeover (safety rule 13).
+
+use super::{ApplyResult, LogEntryApplier};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, ReplicaId, VolumeId},
+    volume::ReplicaRewindToEpoch,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn rewind_volumes(&mut self, replicas: &[(VolumeId, Generation, ReplicaId)]) -> ApplyResult {
+        for (id, generation, replica) in replicas {
+            let volume = self.volume_at(*id, *generation)?;
+            self.check_writer(volume)?;
+            if !volume.set.contains(replica) {
+                return Err(Refusal::volume(volume, "the replica to roll back is not in sync"));
+            }
+        }
+        for &(id, generation, replica) in replicas {
+            let volume = self.volume_mut(id)?;
+            let ahead = volume.set.iter().copied().filter(|other| *other != replica).collect();
+            volume.rewind = Some(ReplicaRewindToEpoch { replica, generation, ahead });
+        }
+        Ok(Outcome::Done)
+    }
+}

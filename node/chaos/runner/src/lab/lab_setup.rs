@@ -1,0 +1,242 @@
+//! A lab with its pools, its guests and an external monitor for each guest.
+
+use std::{
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use pollux_lab::{LabDaemonState, formation_timeout};
+
+use crate::{
+    cancellation_flag::CancellationFlag,
+    child_process::run_checked,
+    cluster::{
+        cli_json::Vm,
+        inventory::{EXTRA_VOLUME, POOLS, to_args},
+    },
+    inject::cli_outcome::{self, CliRunOutcome},
+    lab::{
+        guest_definitions::{GUESTS, KERNEL_OPTIONS, LabGuest, MEMORY, address, guests, node},
+        guest_hardware_variants::{GuestHardwareVariant, Hardware},
+        node_cli::LabNodes,
+        pool_directories::LabPoolDirectories,
+        temp_lab::TempLab,
+    },
+    observe::{
+        fdb_monitor::FdbMonitor,
+        guest_monitor::{GuestProbeSet, wait_for_guest},
+        label_linearizability::LabelLinearizabilityProbe,
+        vnc_viewer::ReconnectingVncViewer,
+    },
+    output::journal::ChaosActionJournal,
+};
+
+/// Initial size of each guest's volume, and of the hotplugged one.
+const SIZE: &str = "64M";
+const EXTRA_SIZE: &str = "16M";
+/// The firmware needs memory beside the kernel's.
+const UEFI_MEMORY: &str = "320M";
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Configuration of a testbed.
+#[derive(Clone, Debug)]
+pub struct TestbedConfig {
+    /// Program that its nodes run.
+    pub program: PathBuf,
+    /// Directory with the small test guest, as `vmlinuz` and `initrd.img`.
+    pub guest: PathBuf,
+    /// Number of nodes, at least 3.
+    pub nodes: u8,
+    /// Temporary directory for the pools, which use only the space written.
+    pub pools_dir: PathBuf,
+    /// An operator works on it. That takes more guests.
+    pub busy: bool,
+    /// Number of its guests.
+    pub vms: usize,
+    /// Its pools have file systems of their own, which can take snapshots.
+    pub snapshots: bool,
+    /// The hardware of each guest. Empty: all are plain.
+    pub hardware: Vec<Hardware>,
+}
+
+impl TestbedConfig {
+    fn has(&self, guest: usize, feature: GuestHardwareVariant) -> bool {
+        self.hardware.get(guest).is_some_and(|hardware| hardware.contains(&feature))
+    }
+}
+
+/// A running testbed, torn down on drop.
+#[derive(Debug)]
+pub struct ChaosTestbed {
+    /// Its guests.
+    pub guests: &'static [LabGuest],
+    /// One monitor per guest.
+    pub monitors: Vec<GuestProbeSet>,
+    viewers: Vec<ReconnectingVncViewer>,
+    /// Monitors the switch between the guests and their clients.
+    pub fdb: FdbMonitor,
+    /// Label clients on all nodes.
+    pub users: LabelLinearizabilityProbe,
+    /// The nodes.
+    pub nodes: LabNodes,
+    /// The size of each guest's volume, in bytes, as far as an operator was told that it has grown.
+    pub sizes: [u64; GUESTS.len()],
+    /// An operator works on it.
+    pub is_busy: bool,
+    pub(crate) journal: ChaosActionJournal,
+    /// Ends every wait in this lab.
+    pub(crate) interrupt: CancellationFlag,
+    /// The lab. Dropped before the disks, which its daemons use.
+    pub lab: TempLab,
+    pub(crate) disks: LabPoolDirectories,
+}
+
+impl ChaosTestbed {
+    /// Creates a lab and starts the guests. `started` is the start of the run.
+    ///
+    /// # Errors
+    /// Something cannot be created or does not come up, or the run is interrupted.
+    pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &CancellationFlag) -> Result<Self> {
+        let guests = guests(config.vms);
+        let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots)?;
+        let lab = TempLab::up(&config.program, config.nodes)?;
+        let fdb = FdbMonitor::start(&lab.switch_namespace()).context("cannot start `bridge`; install iproute2")?;
+        let hosts: Result<Vec<_>, _> = (1..=config.nodes).map(|number| lab.host(&node(number))).collect();
+        let nodes = LabNodes::new(hosts?, guests, interrupt);
+        let users =
+            LabelLinearizabilityProbe::start(nodes.hosts(), started).context("cannot start the label clients")?;
+        let (monitors, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], config.busy);
+        let (viewers, journal, interrupt) = (Vec::new(), ChaosActionJournal::new(started), interrupt.clone());
+        let mut testbed =
+            Self { guests, monitors, viewers, fdb, users, nodes, sizes, is_busy, journal, interrupt, lab, disks };
+        testbed.wait_formed()?;
+        for (via, host) in testbed.nodes.hosts().iter().enumerate() {
+            for pool in POOLS {
+                let path = testbed.disks.pool_dir(host.name(), pool);
+                testbed.run_checked(via, &to_args(&["pool", "add", pool, &path.to_string_lossy()]))?;
+            }
+        }
+        testbed.run_checked(0, &create_volume(EXTRA_VOLUME, EXTRA_SIZE, &[1, 2, 3]))?;
+        for (number, guest) in guests.iter().enumerate() {
+            ensure!(!testbed.interrupt.is_set(), "the run was interrupted");
+            let monitor = testbed.start_guest(config, number, started);
+            testbed.monitors.push(monitor.with_context(|| format!("VM {} does not come up", guest.name))?);
+            if config.has(number, GuestHardwareVariant::Viewer) {
+                let sockets = testbed.nodes.hosts().iter().filter_map(pollux_lab::LabNamespaceHost::socket).collect();
+                let viewer = ReconnectingVncViewer::attach(guest.name, sockets);
+                testbed.viewers.push(viewer.context("a viewer gets no picture")?);
+            }
+        }
+        Ok(testbed)
+    }
+
+    /// Waits until every node sees the others, and no problem.
+    fn wait_formed(&self) -> Result<()> {
+        let (started, within) = (Instant::now(), formation_timeout(self.nodes.hosts().len()));
+        loop {
+            let reason = match self.nodes.inventory() {
+                Ok(inventory) => match inventory.node_problem() {
+                    Some(reason) => reason,
+                    None => return Ok(()),
+                },
+                Err(reason) => reason.to_string(),
+            };
+            ensure!(!self.interrupt.is_set() && started.elapsed() < within, "the new cluster is unhealthy: {reason}");
+            self.interrupt.sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Creates a guest's volumes and its VM.
+    fn create(&self, config: &TestbedConfig, number: usize, guest: &LabGuest) -> Result<()> {
+        let (name, home, has) = (guest.name, guest.nodes[0], |feature| config.has(number, feature));
+        let agent = if has(GuestHardwareVariant::NoAgent) { " pollux.agent=off" } else { "" };
+        let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));
+        let memory = if has(GuestHardwareVariant::Uefi) { UEFI_MEMORY } else { MEMORY };
+        let mut create = to_args(&["vm", "create", name, "--node", &node(home), "--memory", memory, "--nic", "br0"]);
+        if has(GuestHardwareVariant::Uefi) {
+            let (volume, dir) = (format!("{name}-boot"), tempfile::tempdir_in(&config.pools_dir)?);
+            let image = dir.path().join("boot.img");
+            run_checked(Command::new(config.guest.with_file_name("esp")).arg(&image).args(["--append", &append]))?;
+            let import = to_args(&["volume", "import", &volume, "--format", "raw", "--from", &image.to_string_lossy()]);
+            self.run_checked(0, &with_pools(import, &[1, 2, 3]))?;
+            create.extend(to_args(&["--firmware", "uefi", "--volume", &volume]));
+        } else {
+            let [kernel, initrd] =
+                ["vmlinuz", "initrd.img"].map(|file| config.guest.join(file).to_string_lossy().into_owned());
+            create.extend(to_args(&["--kernel", &kernel, "--initrd", &initrd, "--append", &append]));
+        }
+        let extra = has(GuestHardwareVariant::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
+        for (volume, size, nodes) in [(guest.volume(), SIZE, guest.nodes)].into_iter().chain(extra) {
+            self.run_checked(0, &create_volume(&volume, size, nodes))?;
+            create.extend(to_args(&["--volume", &volume]));
+        }
+        let flags = [
+            (GuestHardwareVariant::TwoVcpus, "--vcpus=2"),
+            (GuestHardwareVariant::Screen, "--screen"),
+            (GuestHardwareVariant::Tpm, "--tpm"),
+        ];
+        create.extend(flags.into_iter().filter(|(feature, _)| has(*feature)).map(|(_, flag)| flag.to_owned()));
+        self.run_checked(usize::from(home) - 1, &create)
+    }
+
+    fn start_guest(&self, config: &TestbedConfig, number: usize, started: Instant) -> Result<GuestProbeSet> {
+        let (guest, interrupt) = (&self.guests[number], &self.interrupt);
+        self.create(config, number, guest)?;
+        let (address, disk) =
+            (address(number), if config.has(number, GuestHardwareVariant::Uefi) { "vdb" } else { "vda" });
+        let lan = self.lab.host("lan")?;
+        wait_for_guest(&lan, address, interrupt, |_| true)?;
+        // The wait for a healthy cluster covers this.
+        self.run_checked(0, &to_args(&["vm", "protect", guest.name, guest.protection.as_str(), "--detach"]))?;
+        let vm: Vm = self.nodes.query(0, &["vm", "show", guest.name])?;
+        let mac = vm.nics.first().map(|nic| nic.mac.clone()).context("it has no NIC")?;
+        let mut monitor = GuestProbeSet::start(&lan, address, &mac, disk, started)?;
+        let errors = monitor.check_integrity(0, interrupt);
+        ensure!(errors.is_empty(), "{}", errors.join("; "));
+        // The first boot is not a reboot.
+        let _ = monitor.mark(0, &self.fdb)?;
+        Ok(monitor)
+    }
+
+    fn run_checked(&self, via: usize, args: &[String]) -> Result<()> {
+        let line = args.join(" ");
+        let output = self.nodes.run(via, args)?;
+        let (outcome, reason) =
+            cli_outcome::classify(args, &output).map_err(|reason| anyhow!("`pollux {line}`: {reason}"))?;
+        ensure!(outcome == CliRunOutcome::Done, "`pollux {line}`: {reason}");
+        Ok(())
+    }
+
+    /// A node whose daemon does not run.
+    #[must_use]
+    pub fn stopped_node(&self) -> Option<String> {
+        let nodes = self.lab.status().ok()?.nodes;
+        nodes.into_iter().find(|node| node.daemon == LabDaemonState::Stopped).map(|node| node.name)
+    }
+
+    /// Tears everything down.
+    ///
+    /// # Errors
+    /// The lab leaves something behind.
+    pub fn destroy(self) -> Result<()> {
+        let Self { monitors, fdb, users, lab, disks, .. } = self;
+        drop((monitors, fdb, users));
+        let down = lab.destroy();
+        drop(disks);
+        down
+    }
+}
+
+fn create_volume(name: &str, size: &str, nodes: &[u8]) -> Vec<String> {
+    with_pools(to_args(&["volume", "create", name, "--size", size]), nodes)
+}
+
+fn with_pools(mut create: Vec<String>, nodes: &[u8]) -> Vec<String> {
+    for number in nodes {
+        create.extend(["--pool".to_owned(), format!("{}:{}", node(*number), POOLS[0])]);
+    }
+    create
+}

@@ -1,0 +1,332 @@
+//! Executes the core's requests to the machine, one at a time.
+//!
+//! Each VM actor starts and stops one worker task. Jobs arrive through a bounded queue in the order of the core's
+//! effects; results return to the actor's mailbox as events. Destroying the machine interrupts a job in progress,
+//! because a kill must not wait for an unresponsive guest. Only a launch always runs to completion, so that it leaks
+//! nothing.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_replication::GuestOperationError;
+use pollux_state::{
+    AppliedState as Applied,
+    id::{Generation, VmId},
+    vm::VmSpec,
+};
+use pollux_vm::{VmEffectTicket, VmEvent, migration_messages::StandbyDevices};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{Instrument, Span};
+
+use super::{
+    actor::VmActorMessage,
+    hypervisor_traits::{Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError},
+};
+
+/// Maximum number of queued jobs. The core has only a few in progress at a time.
+const JOBS_MAX: usize = 16;
+
+/// A job for the machine.
+#[derive(Debug)]
+pub(super) enum HypervisorJob {
+    /// `number`: the number of the machine, which identifies its events. `devices` names the log entry that requires the
+    /// machine. Its answer may arrive before the entry itself, and the VM's specification may have changed up to there.
+    Launch {
+        number: u64,
+        devices: StandbyDevices,
+        request: Box<GuestLaunchRequest>,
+        reports: mpsc::Receiver<GuestEvent>,
+    },
+    /// With the generation, and the request whose response permits it.
+    Resume(Generation, Option<VmEffectTicket>),
+    Pause,
+    PowerButton,
+    FlushDisks,
+    Announce,
+    Throttle(u8),
+    /// With the time when the guest was paused.
+    Load(Bytes, Instant),
+    /// With the generation under which the guest ran last.
+    Keep(Generation),
+    Destroy,
+}
+
+/// The actor's end of the queue.
+pub(super) struct HypervisorWorker {
+    /// Each job has the tracing span of the event that caused it.
+    jobs: mpsc::Sender<(HypervisorJob, Span)>,
+    cancel: CancellationToken,
+    next_cancel: mpsc::Sender<CancellationToken>,
+}
+
+struct HypervisorWorkerState {
+    host: Arc<dyn GuestLauncher>,
+    applied: watch::Receiver<Applied>,
+    mailbox: mpsc::Sender<VmActorMessage>,
+    tasks: TaskTracker,
+    guest: Option<Arc<dyn Guest>>,
+    /// Number of the last machine.
+    number: u64,
+    cancel: CancellationToken,
+}
+
+impl HypervisorWorker {
+    pub(super) fn start(
+        host: Arc<dyn GuestLauncher>,
+        applied: watch::Receiver<Applied>,
+        mailbox: mpsc::Sender<VmActorMessage>,
+        tasks: &TaskTracker,
+    ) -> Self {
+        let (jobs, mut queue) = mpsc::channel(JOBS_MAX);
+        let (next_cancel, mut cancel_rx) = mpsc::channel(JOBS_MAX);
+        let cancel = CancellationToken::new();
+        let mut worker = HypervisorWorkerState {
+            host,
+            applied,
+            mailbox,
+            tasks: tasks.clone(),
+            guest: None,
+            number: 0,
+            cancel: cancel.clone(),
+        };
+        tasks.spawn(async move {
+            let mut span = Span::none();
+            while let Some((job, job_span)) = queue.recv().await {
+                span = job_span;
+                let ending = matches!(job, HypervisorJob::Destroy);
+                worker.execute(job).instrument(span.clone()).await;
+                if ending && let Some(cancel) = cancel_rx.recv().await {
+                    worker.cancel = cancel;
+                }
+            }
+            // The actor is gone, so its machine has to end.
+            worker.destroy().instrument(span).await;
+        });
+        Self { jobs, cancel, next_cancel }
+    }
+
+    /// Presses the power button, unless the machine is busy: it is pressed again anyway.
+    pub(super) fn press_power_button(&self) {
+        let _ = self.jobs.try_send((HypervisorJob::PowerButton, Span::current()));
+    }
+
+    /// Queues a job. A full queue waits: the core never has that many open.
+    pub(super) async fn queue(&mut self, job: HypervisorJob) {
+        if matches!(job, HypervisorJob::Destroy) {
+            self.cancel.cancel();
+            self.cancel = CancellationToken::new();
+            // The worker gets the new token after the end that used the old one.
+            let _ = self.next_cancel.send(self.cancel.clone()).await;
+        }
+        // The worker ends only after this sender is dropped.
+        let _ = self.jobs.send((job, Span::current())).await;
+    }
+}
+
+impl Drop for HypervisorWorker {
+    /// The actor is gone: queued jobs must not reach its machine any more.
+    fn drop(&mut self) {
+        self.cancel.cancel();
+    }
+}
+
+impl HypervisorWorkerState {
+    async fn execute(&mut self, job: HypervisorJob) {
+        match job {
+            // An end follows, or the actor is gone.
+            HypervisorJob::Launch { .. } if self.cancel.is_cancelled() => {}
+            HypervisorJob::Launch { number, devices: StandbyDevices { index, without }, mut request, reports } => {
+                if let Some(spec) = self.spec(request.vm, index).await {
+                    request.spec = without.map(|device| spec.without_device(&device)).unwrap_or(spec);
+                    self.launch(number, *request, reports).await;
+                }
+            }
+            HypervisorJob::Destroy => {
+                self.destroy().await;
+                self.send(VmActorMessage::GuestGone).await;
+                self.send(VmActorMessage::Event(VmEvent::Discarded)).await;
+            }
+            job @ (HypervisorJob::Resume(..)
+            | HypervisorJob::Pause
+            | HypervisorJob::PowerButton
+            | HypervisorJob::FlushDisks
+            | HypervisorJob::Announce
+            | HypervisorJob::Throttle(_)
+            | HypervisorJob::Load(..)
+            | HypervisorJob::Keep(_)) => {
+                let Some(guest) = self.guest.clone() else { return };
+                let cancel = self.cancel.clone();
+                if matches!(job, HypervisorJob::Pause) {
+                    cancel.run_until_cancelled(guest.before_pause()).await;
+                    self.send(VmActorMessage::Pausing(Instant::now())).await;
+                }
+                tokio::select! {
+                    biased;
+                    () = cancel.cancelled() => {}
+                    event = run_job(guest, job) => if let Some(event) = event { self.send(self.machine_message(event)).await },
+                }
+            }
+        }
+    }
+
+    /// The specification of a VM as of this entry or a later one; `None`: nobody needs it any more.
+    async fn spec(&self, vm: VmId, as_of: u64) -> Option<VmSpec> {
+        let mut applied = self.applied.clone();
+        let view = self.cancel.run_until_cancelled(applied.wait_for(|applied| applied.applied >= as_of)).await?;
+        view.ok()?.state.vms.get(&vm).map(|vm| vm.spec.clone())
+    }
+
+    async fn launch(&mut self, number: u64, request: GuestLaunchRequest, mut reports: mpsc::Receiver<GuestEvent>) {
+        let (vm, origin) = (request.vm, request.from);
+        let before = self.guest.take_if(|_| origin == GuestInitialState::SameMemory);
+        self.destroy().await;
+        self.number = number;
+        if origin == GuestInitialState::Kept {
+            failpoints::at(Failpoint::TakeUp).await;
+        }
+        let created = match before {
+            Some(before) => {
+                failpoints::at(Failpoint::StepDown).await;
+                let created = before.step_down(request).await;
+                self.send(VmActorMessage::GuestGone).await;
+                created
+            }
+            None if origin == GuestInitialState::SameMemory => Err(GuestOperationError::new("its machine is gone")),
+            None => self.host.launch(request).await,
+        };
+        let event = match created {
+            Ok(guest) => {
+                self.guest = Some(guest.clone());
+                let mail = self.mailbox.clone();
+                let cancel = self.cancel.clone();
+                self.tasks.spawn(async move {
+                    loop {
+                        let report = tokio::select! {
+                            biased;
+                            () = cancel.cancelled() => return,
+                            report = reports.recv() => report,
+                        };
+                        let event = match report {
+                            Some(GuestEvent::Off) => VmEvent::GuestOff,
+                            Some(GuestEvent::Failed(why)) => VmEvent::GuestFailed(why),
+                            Some(GuestEvent::Hung) => VmEvent::GuestHung,
+                            Some(GuestEvent::DiskStalled) => VmEvent::DiskStalled,
+                            Some(GuestEvent::Ended(why)) => VmEvent::MachineExited(why),
+                            None => return,
+                        };
+                        // No event of an ended machine may reach the actor afterwards.
+                        tokio::select! {
+                            biased;
+                            () = cancel.cancelled() => return,
+                            sent = mail.send(VmActorMessage::Machine { number, event }) => if sent.is_err() { return },
+                        }
+                    }
+                });
+                self.send(VmActorMessage::Guest(guest)).await;
+                VmEvent::MachineReady
+            }
+            Err(error) if origin == GuestInitialState::Kept => {
+                tracing::warn!(%error, "cannot resume the guest kept by the previous daemon");
+                match self.host.kept_guest(vm) {
+                    Some(_) => VmEvent::MachineFailed(error.to_string()),
+                    None => VmEvent::KeptGuestLost(error.to_string()),
+                }
+            }
+            Err(error) => VmEvent::MachineFailed(error.to_string()),
+        };
+        self.send(self.machine_message(event)).await;
+    }
+
+    /// An event of the last machine. The actor ignores events of replaced ones.
+    fn machine_message(&self, event: VmEvent) -> VmActorMessage {
+        VmActorMessage::Machine { number: self.number, event }
+    }
+
+    async fn destroy(&mut self) {
+        if let Some(guest) = self.guest.take() {
+            guest.destroy().await;
+        }
+    }
+
+    async fn send(&self, mail: VmActorMessage) {
+        // If the actor is gone, it needs no report.
+        let _ = self.mailbox.send(mail).await;
+    }
+}
+
+async fn run_job(guest: Arc<dyn Guest>, job: HypervisorJob) -> Option<VmEvent> {
+    match job {
+        HypervisorJob::Resume(generation, proof) => {
+            failpoints::at(Failpoint::Resume).await;
+            // First the kernel's fence, which checks the age of the answer itself. The gate behind it is still closed.
+            if let Some(proof) = proof {
+                // If it came too late, the next check of the fence reports that.
+                let _ = guest.unlock_fence(proof);
+            }
+            match guest.resume(generation).await {
+                Ok(()) => Some(VmEvent::Resumed),
+                Err(GuestResumeError::StillPaused(why)) => {
+                    tracing::warn!(%why, "cannot resume the guest");
+                    Some(VmEvent::NotResumed(why.to_string()))
+                }
+                Err(GuestResumeError::Ended(why)) => {
+                    tracing::warn!(%why, "the machine exited before the guest ran");
+                    Some(VmEvent::NeverRan(why.to_string()))
+                }
+                Err(GuestResumeError::Unknown(why)) => {
+                    Some(VmEvent::ResumeUnknown(format!("could not resume the guest: {why}")))
+                }
+            }
+        }
+        HypervisorJob::Pause => match guest.pause().await {
+            Ok(()) => Some(VmEvent::Paused),
+            // A machine that refuses a command counts as ended: the core then releases the VM in an orderly way.
+            Err(error) => Some(VmEvent::MachineExited(format!("could not pause the guest: {error}"))),
+        },
+        HypervisorJob::PowerButton => {
+            if let Err(error) = guest.power_button().await {
+                tracing::warn!(%error, "the power button could not be pressed");
+            }
+            None
+        }
+        HypervisorJob::FlushDisks => {
+            guest.flush_disks().await;
+            Some(VmEvent::DisksFlushed)
+        }
+        HypervisorJob::Announce => {
+            failpoints::at(Failpoint::Announce).await;
+            guest.announce().await;
+            None
+        }
+        HypervisorJob::Throttle(percent) => {
+            let set = guest.throttle(percent).await;
+            set.err().map(|error| VmEvent::NotThrottled(error.to_string()))
+        }
+        HypervisorJob::Load(state, since) => {
+            guest.set_paused_since(since);
+            failpoints::at(Failpoint::Load).await;
+            match guest.load(state).await {
+                Ok(()) => Some(VmEvent::Loaded),
+                Err(error) => Some(VmEvent::LoadFailed(error.to_string())),
+            }
+        }
+        HypervisorJob::Keep(generation) => {
+            failpoints::at(Failpoint::Leave).await;
+            let kept = guest.keep(generation).await;
+            failpoints::at(Failpoint::Left).await;
+            match kept {
+                Ok(()) => Some(VmEvent::Kept),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot keep the guest for the next daemon");
+                    Some(VmEvent::KeepFailed(error.to_string()))
+                }
+            }
+        }
+        HypervisorJob::Launch { .. } | HypervisorJob::Destroy => None,
+    }
+}

@@ -1,0 +1,61 @@
+//! Helpers for volumes created as part of a larger job, such as an import or clone: wait for their replicas, and delete
+//! them if the job fails.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_api::ErrorKind;
+use pollux_state::{ClusterState, Command, VolumeCommand, id::VolumeId};
+
+use crate::{api_helpers::propose, daemon::DaemonContext};
+
+/// Attempts to delete such a volume.
+const DELETE_ATTEMPTS: u32 = 10;
+/// Pause between them, in milliseconds.
+const RETRY_MS: u64 = 200;
+
+/// Waits up to `ms_max` milliseconds until all replicas exist or one has failed. Returns the state at that point.
+pub(crate) async fn wait_created(daemon: &DaemonContext, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {
+    let mut applied = daemon.consensus.watch();
+    let is_settled = |state: &ClusterState| {
+        let unmade = || volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(|it| it.pending_replicas());
+        unmade().next().is_none() || unmade().any(|(_, replica)| replica.failed.is_some())
+    };
+    let settled = applied.wait_for(|view| is_settled(&view.state));
+    // The caller checks the state.
+    let _ = tokio::time::timeout(Duration::from_millis(ms_max), settled).await;
+    daemon.applied()
+}
+
+/// Deletes the volumes of a failed job, whoever has used them since, unless they are attached to a VM. Returns those
+/// that could not be deleted.
+pub(crate) async fn discard_volumes(daemon: &DaemonContext, volumes: &[VolumeId]) -> Vec<VolumeId> {
+    let mut left = Vec::new();
+    for volume in volumes {
+        if !delete(daemon, *volume).await {
+            left.push(*volume);
+        }
+    }
+    left
+}
+
+/// Deletes one of them. `false`: it is still there.
+async fn delete(daemon: &DaemonContext, volume: VolumeId) -> bool {
+    for retries in (0..DELETE_ATTEMPTS).rev() {
+        let state = daemon.applied();
+        let known = state.volumes.get(&volume);
+        if known.is_some_and(|it| it.user.is_some()) {
+            return true;
+        }
+        // This node may not have applied its creation yet.
+        let expect = known.map(|it| it.generation).unwrap_or_default();
+        let delete = Command::Volume(VolumeCommand::DeleteVolume { volume, expect });
+        match propose(daemon, daemon.minter().next_id(), delete).await {
+            Ok(_) => return true,
+            Err(error) if error.kind == ErrorKind::NotFound => return true,
+            // The release of the volume has changed its generation, which this node may not have applied yet.
+            Err(_) if retries > 0 => tokio::time::sleep(Duration::from_millis(RETRY_MS)).await,
+            Err(error) => tracing::warn!(%volume, %error, "a volume could not be deleted"),
+        }
+    }
+    false
+}

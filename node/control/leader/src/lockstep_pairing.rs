@@ -1,0 +1,258 @@
+//! Finds a secondary for every lockstep VM that has none, initially and after each failover. Finds a successor for a
+//! secondary that must leave, or is not the preferred one.
+//!
+//! The leader proposes one entry; the two nodes see it and form the pair. After a pair has failed, the leader retries
+//! later, with another node if possible. A node with retained memory of the guest ([`FormerLockstepPeers`]) is tried first, and
+//! immediately.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use pollux_raft::LivenessVerdict;
+use pollux_state::{
+    ClusterState, ReplaceSecondaryReason, UnixMs, VmCommand,
+    id::{NodeId, OpId, VmId},
+    node::Node,
+    placement,
+    vm::{DesiredVmState, PairRole, Protection, Vm, VmOwnershipPhase},
+};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::{
+    LeaderContext, NodeHealthMap,
+    former_lockstep_peers::{FormerLockstepPeer, FormerLockstepPeers},
+    secondary_replacement::{SecondaryReplacementWait, is_losing_replica},
+};
+
+/// Interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while a node with retained memory is about to become eligible.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Consecutive failed pairs with such a node after which it loses its preference.
+const REJOINS_MAX: u32 = 3;
+/// Guest memory from which an initial copy is abandoned for a node with retained memory, in MiB. A smaller copy
+/// finishes just as soon.
+const SWITCH_THRESHOLD_MIB: u64 = 1_024;
+/// Time limit for the leader to report the health of the nodes, or to accept a proposal, in milliseconds.
+const TIMEOUT_MS: u64 = 2_000;
+/// Backoff after a pair has failed, doubled after each further failure, in milliseconds.
+const RETRY_MS: u64 = 1_000;
+const RETRY_MS_MAX: u64 = 60_000;
+/// Backoff when no node could take the copy, in milliseconds.
+const NO_CANDIDATE_RETRY_MS: u64 = 5_000;
+/// Time after which a pair no longer counts as a failure when it ends, in milliseconds.
+const STEADY_MS: u64 = 30_000;
+
+/// Outcome of the attempts to protect one VM.
+#[derive(Debug, Default)]
+struct LockstepPairingAttempts {
+    /// The last pair that was seen, and the time at which it was first seen.
+    pair: Option<(OpId, NodeId, Instant)>,
+    /// The node that was last seen to be the secondary's successor.
+    successor: Option<NodeId>,
+    /// Present while no node can be the successor.
+    replacement_wait: Option<SecondaryReplacementWait>,
+    failures: u32,
+    not_before: Option<Instant>,
+    /// The secondary of the last pair that ended.
+    avoid: Option<NodeId>,
+    /// Number of times that a node was chosen for its retained memory since the last steady pair.
+    rejoins: u32,
+    /// The last time at which a user asked for protection.
+    requested_at: UnixMs,
+}
+
+impl LockstepPairingAttempts {
+    /// Records the VM's current pair, or the end of the last one.
+    fn update(&mut self, vm: &Vm, now: Instant) {
+        if self.requested_at != vm.protection_asked {
+            // A new request from a user resets the failure history.
+            *self = Self { requested_at: vm.protection_asked, pair: self.pair, ..Self::default() };
+        }
+        if let Some(pair) = &vm.pair {
+            if self.pair.is_none_or(|(op, ..)| op != pair.op) {
+                // A pair that succeeds another protects immediately, and inherits its age.
+                let since = self.pair.filter(|_| pair.protects).map_or(now, |(.., since)| since);
+                self.pair = Some((pair.op, pair.secondary.node, since));
+                self.replacement_wait = None;
+            }
+            let successor = vm.successor.filter(|it| it.of == PairRole::Secondary).map(|it| it.to.node);
+            if let Some(waiting) = self.replacement_wait.as_mut().filter(|_| successor.is_some()) {
+                waiting.renew(now);
+            }
+            match std::mem::replace(&mut self.successor, successor).filter(|_| successor.is_none()) {
+                Some(node) if node != pair.secondary.node => self.record_failure(node, self.failures + 1, now),
+                Some(_) => self.failures = 0,
+                None => {}
+            }
+            return;
+        }
+        (self.successor, self.replacement_wait) = (None, None);
+        if self.pair.is_some() {
+            // The backoff between successors does not delay an unprotected VM.
+            self.not_before = None;
+        }
+        if !matches!(vm.phase, VmOwnershipPhase::Running { .. }) {
+            // The pair ended with a migration, or because the VM stopped: that is not a failure.
+            *self = Self { requested_at: self.requested_at, ..Self::default() };
+            return;
+        }
+        if let Some((_, node, since)) = self.pair.take() {
+            let steady = now - since >= Duration::from_millis(STEADY_MS);
+            self.rejoins = if steady { 0 } else { self.rejoins };
+            self.record_failure(node, if steady { 0 } else { self.failures + 1 }, now);
+        }
+    }
+
+    fn record_failure(&mut self, node: NodeId, failures: u32, now: Instant) {
+        let pause = if failures == 0 { 0 } else { RETRY_MS << (failures - 1).min(10) };
+        self.not_before = Some(now + Duration::from_millis(pause.min(RETRY_MS_MAX)));
+        (self.failures, self.avoid) = (failures, Some(node));
+    }
+}
+
+/// Finds secondaries for as long as the daemon lives.
+pub(crate) async fn run(daemon: &dyn LeaderContext) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut attempts = BTreeMap::<VmId, LockstepPairingAttempts>::new();
+    let mut former_peers = FormerLockstepPeers::default();
+    loop {
+        ticks.tick().await;
+        let (me, state) = (daemon.node(), daemon.consensus().watch().borrow().state.clone());
+        former_peers.update(&state, Instant::now());
+        if *daemon.consensus().leader().borrow() != Some(me) {
+            attempts.clear();
+            continue;
+        }
+        let returned = former_peers.query(daemon, &state).await;
+        let now = Instant::now();
+        attempts.retain(|vm, _| state.vms.contains_key(vm));
+        for vm in state.vms.values().filter(|vm| vm.protection == Protection::Lockstep) {
+            let tried = attempts.entry(vm.id).or_default();
+            tried.update(vm, now);
+            let former = returned.get(&vm.id).copied();
+            if let Some(former) = former.filter(|_| tried.rejoins < REJOINS_MAX) {
+                ticks.reset_after(FAST_POLL_INTERVAL);
+                if let Some(has_begun) = try_rejoin(daemon, &state, vm, former).await {
+                    tried.rejoins += u32::from(has_begun);
+                    continue;
+                }
+            }
+            let due = tried.not_before.is_none_or(|at| now >= at);
+            let replace = wants_successor(&state, vm);
+            if state.replace_reason(vm).is_none() {
+                tried.replacement_wait = None;
+            }
+            let needs_secondary = wants_pair(&state, vm) || replace.is_some();
+            if !due || !needs_secondary || pair(daemon, &state, vm, (tried.avoid, former), replace).await {
+                continue;
+            }
+            if replace.is_some_and(ReplaceSecondaryReason::is_forced) {
+                let waiting = tried.replacement_wait.get_or_insert(SecondaryReplacementWait::since(now));
+                if !waiting.keep_waiting(daemon, vm).await {
+                    propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
+                }
+            } else {
+                tried.not_before = Some(now + Duration::from_millis(NO_CANDIDATE_RETRY_MS));
+            }
+        }
+    }
+}
+
+fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
+    let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner));
+    let alone = vm.pair.is_none() && vm.taken.is_none() && vm.successor.is_none();
+    runs && alone && vm.desired == DesiredVmState::Running && !state.awaits_unpairing(vm.id)
+}
+
+fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReason> {
+    let is_free = vm.successor.is_none() && state.unwanted_pair(vm).is_none() && !state.awaits_unpairing(vm.id);
+    let runs = vm.effective_desired() == DesiredVmState::Running
+        && vm.phase.owner().is_some_and(|owner| state.is_current(owner));
+    state.replace_reason(vm).filter(|_| is_free && runs)
+}
+
+/// Proposes a node with retained memory as the secondary, and returns whether that was committed. `None`: it is not
+/// eligible now.
+async fn try_rejoin(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    former: FormerLockstepPeer,
+) -> Option<bool> {
+    let owner = vm.phase.owner().map(|owner| owner.node);
+    let is_wanted = vm.terms.second_node.is_none_or(|preferred| preferred == former.node || Some(preferred) == owner);
+    let changes = vm.pair.is_some() && vm.spec.memory_mib >= SWITCH_THRESHOLD_MIB;
+    if !(former.reaches_owner && is_wanted && (wants_pair(state, vm) || changes)) {
+        return None;
+    }
+    let (candidates, health) = candidates(daemon, state, vm).await?;
+    let node = candidates.into_iter().find(|node| node.id == former.node)?;
+    if daemon.secondary_blocker(state, vm, node, &health).await.is_some() {
+        return None;
+    }
+    let (id, expect) = (vm.id, vm.generation);
+    if changes && !propose(daemon, vm, VmCommand::DismissSecondary { vm: id, expect }).await {
+        return Some(false);
+    }
+    Some(propose(daemon, vm, VmCommand::BeginPair { vm: id, expect, to: node.id }).await)
+}
+
+/// The nodes that could be the secondary as far as the log knows, the best first. `None`: their health is unknown.
+async fn candidates<'a>(
+    daemon: &dyn LeaderContext,
+    state: &'a ClusterState,
+    vm: &'a Vm,
+) -> Option<(Vec<&'a Node>, NodeHealthMap)> {
+    let health = daemon.consensus().liveness(Duration::from_millis(TIMEOUT_MS)).await.ok()?;
+    let alive: BTreeSet<NodeId> =
+        health.iter().filter(|it| it.verdict == LivenessVerdict::Alive).map(|it| it.node).collect();
+    let mut candidates = placement::secondary_candidates(state, vm);
+    candidates.retain(|node| alive.contains(&node.id) && state.unsynced_volume_on(&vm.spec, node.id).is_none());
+    candidates.retain(|node| !state.loses_replica_on(vm, node.id));
+    Some((candidates, Some(health.into_iter().map(|health| (health.node, health)).collect())))
+}
+
+/// Proposes a secondary, or one to `replace` the current one. `false`: no node can be one.
+async fn pair(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    (avoid, former): (Option<NodeId>, Option<FormerLockstepPeer>),
+    replace: Option<ReplaceSecondaryReason>,
+) -> bool {
+    let Some((mut candidates, health)) = candidates(daemon, state, vm).await else { return true };
+    // The owner would try to reach it for a long time.
+    candidates.retain(|node| former != Some(FormerLockstepPeer { node: node.id, reaches_owner: false }));
+    if replace.is_some() {
+        candidates.retain(|node| !is_losing_replica(state, vm, node.id));
+    }
+    if let Some(ReplaceSecondaryReason::Prefers(preferred)) = replace {
+        candidates.retain(|node| node.id == preferred);
+    }
+    // The node that the user prefers comes first, the one that failed last comes at the end.
+    candidates.sort_by_key(|node| {
+        (vm.terms.second_node.is_some_and(|preferred| preferred != node.id), avoid == Some(node.id))
+    });
+    for node in candidates {
+        if let Some(why) = daemon.secondary_blocker(state, vm, node, &health).await {
+            tracing::info!(vm = vm.spec.name, node = node.name, why, "the node cannot be the VM's secondary");
+            continue;
+        }
+        propose(daemon, vm, VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id }).await;
+        return true;
+    }
+    false
+}
+
+/// `false`: the proposal was refused or timed out. The next poll shows the result.
+async fn propose(daemon: &dyn LeaderContext, vm: &Vm, command: VmCommand) -> bool {
+    let proposal = daemon.proposal(command.into());
+    let proposed = daemon.consensus().propose(proposal, Duration::from_millis(TIMEOUT_MS)).await;
+    let proposed =
+        proposed.inspect_err(|error| tracing::debug!(vm = vm.spec.name, %error, "could not change the VM's pair yet"));
+    proposed.is_ok_and(|applied| applied.outcome.into_result().is_ok())
+}

@@ -1,0 +1,34 @@
+//! Follows a node drain: which VMs remain, and what blocks them.
+
+use std::time::Duration;
+
+use pollux_api::OperationView;
+use pollux_http::client::ApiClient;
+use tokio::time::{Instant, sleep};
+
+use crate::{exit::CliError, output::note};
+
+/// Interval at which the remaining VMs are checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without progress after which the blockers are printed.
+const STALL_THRESHOLD: Duration = Duration::from_secs(15);
+
+/// Prints the remaining VMs as they change, and their blockers if none leaves for a while.
+pub(super) async fn wait_for_end(client: &ApiClient, first: OperationView) -> Result<OperationView, CliError> {
+    let (mut operation, name) = (first.clone(), first.vm);
+    let (mut left, mut since, mut reported) = (Vec::new(), Instant::now(), false);
+    while operation.result.is_none() {
+        if left != operation.left {
+            note(&format!("still on {name}: {}", operation.left.join(", ")));
+            (left, since, reported) = (operation.left.clone(), Instant::now(), false);
+        } else if since.elapsed() >= STALL_THRESHOLD && !reported {
+            reported = true;
+            let plan = client.drain_plan(&name).await?;
+            let blocked = plan.steps.iter().filter_map(|step| Some((&step.vm, step.why_not.as_ref()?)));
+            blocked.for_each(|(vm, why)| note(&format!("VM {vm} cannot leave yet: {why}")));
+        }
+        sleep(POLL_INTERVAL).await;
+        operation = client.operation(&operation.id).await?;
+    }
+    Ok(operation)
+}

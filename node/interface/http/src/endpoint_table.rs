@@ -1,0 +1,153 @@
+//! The table of API verbs. Each row generates the daemon's trait method ([`crate::backend`]), the route with its
+//! OpenAPI entry ([`crate::routes`]) and the client method ([`crate::client`]).
+//!
+//! ```text
+//!   Operator  Start  POST  "/v1/vms/{name}/start"  start_vm (name)  : StartVm -> VmView,  "Start a VM";
+//!   min role  kind    method and path               function, params   request    response OpenAPI summary
+//! ```
+//!
+//! [`ApiCallSemantics`](crate::dispatch::ApiCallSemantics) defines the kinds. `vm/vm_after` names two client methods, of which the
+//! second long-polls. The few verbs that do not return JSON, or take their input differently, are written by hand in
+//! those three modules.
+
+/// Hands the table to a macro.
+macro_rules! verbs {
+    ($make:ident) => {
+        $make! {
+            "The cluster, its nodes, its VMs and their operations."
+            Cluster {
+                Viewer LocalRead GET "/v1/cluster" cluster() -> ClusterView, "State of the cluster, with its nodes and problems";
+                Admin Create POST "/v1/tokens" create_token(): TokenRequest -> TokenView, "Create a join token for a host";
+                Viewer Read GET "/v1/nodes" nodes() -> Vec<NodeView>, "All nodes";
+                Viewer Read GET "/v1/nodes/{name}" node(name) -> NodeView, "One node";
+                Admin Write POST "/v1/nodes/{name}/remove" remove_node(name): RemoveNode -> RemovedView, "Remove a node permanently";
+                Viewer Read GET "/v1/vms" vms() -> Vec<VmView>, "All VMs";
+                Operator Create POST "/v1/vms" create_vm(): CreateVm -> VmView, "Create a VM";
+                Viewer Watch GET "/v1/vms/{name}" vm/vm_after(name) -> VmView, "One VM";
+                Operator Start POST "/v1/vms/{name}/start" start_vm(name): StartVm -> VmView, "Start a VM";
+                Operator Start POST "/v1/vms/{name}/stop" stop_vm(name): StopVm -> VmView, "Stop a VM";
+                Operator Start POST "/v1/vms/{name}/migrate" migrate_vm(name): MigrateVm -> OperationView, "Live-migrate a VM";
+                Operator Query POST "/v1/vms/{name}/preflight" preflight_vm(name): Preflight -> PreflightView, "Dry run of a migration";
+                Operator Write POST "/v1/vms/{name}/protect" protect_vm(name): ProtectVm -> VmView, "Set the protection of a VM";
+                Operator Query GET "/v1/vms/{name}/protection" protection(name) -> LockstepPreflight, "Dry run of lockstep";
+                Operator Write POST "/v1/vms/{name}/failover" fail_over_vm(name): FailOverVm -> VmView, "Test the failover of a VM to its secondary";
+                Operator Start POST "/v1/vms/{name}/successor" replace_secondary(name) -> VmView, "Replace a VM's secondary; the old one stays until the new one is ready";
+                Operator Write POST "/v1/vms/{name}/verify" verify_vm(name) -> VmView, "Compare a VM with the copy on its secondary";
+                Viewer Read GET "/v1/vms/{name}/why" why_vm(name) -> WhyView, "Placement of a VM, with the reasons and the alternatives";
+                Admin Write POST "/v1/vms/{name}/takeback" take_back_vm(name): TakeBack -> VmView, "Override: its migration target is dead";
+                Admin Write POST "/v1/vms/{name}/release" release_vm(name): ReleaseVm -> VmView, "Override: its host is permanently lost";
+                Viewer Read GET "/v1/operations" operations() -> Vec<OperationView>, "All operations";
+                // By its id, or a unique prefix of it.
+                Viewer Watch GET "/v1/operations/{id}" operation/operation_after(id) -> OperationView, "One operation";
+                Operator Start POST "/v1/operations/{id}/cancel" cancel_operation(id) -> OperationView, "Cancel an operation";
+            }
+
+            "Changes to existing VMs, volumes and nodes."
+            Changes {
+                Operator Write POST "/v1/vms/{name}/set" set_vm(name): SetVm -> VmView, "Change a VM";
+                Viewer Read GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
+                Operator Write POST "/v1/vms/{name}/apply" apply_vm(name): ApplyVm -> VmPlan, "Change a VM conditionally, or as a dry run";
+                Operator Query POST "/v1/vm-plans" plan_vm(): PlanVm -> VmPlan, "Dry run of creating a VM";
+                // Not a parameter of the real requests: an older daemon would ignore it on some, and make the change.
+                Operator Query POST "/v1/vms/{name}/device-plans" plan_devices(name): PlanDevices -> VmPlan, "Dry run of adding or removing disks, NICs and ISOs";
+                Operator Start POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
+                Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
+                Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
+                Operator Write POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
+                Operator Write POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Eject an ISO from a VM, even while it runs";
+                Operator Write POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
+                Operator Write POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
+                Admin Write POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptReplica -> VolumeView, "Override: continue with an older replica";
+                Admin Write POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
+            }
+
+            "VM placement."
+            Hosts {
+                Admin Write POST "/v1/cluster/healing" set_healing(): SetHealing -> HealingView, "Pause or resume the automatic restart of VMs from unresponsive hosts";
+                Operator Write POST "/v1/cluster/balance" balance(): Balance -> BalanceView, "Spread the memory of the VMs evenly over the nodes";
+                Viewer Query GET "/v1/nodes/{name}/drain" drain_plan(name) -> DrainPlan, "Plan for draining a node";
+                Admin Start POST "/v1/nodes/{name}/drain" drain_node(name): DrainNode -> NodeView, "Drain a node";
+                Admin Write POST "/v1/nodes/{name}/undrain" undrain_node(name) -> NodeView, "Let a drained node take VMs again";
+                Admin Write POST "/v1/nodes/{name}/labels" label_node(name): LabelNode -> NodeView, "Set the labels of a node";
+                Operator Write POST "/v1/vms/{name}/place" place_vm(name): PlaceVm -> VmView, "Set the affinity rules of a VM";
+            }
+
+            "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
+            Storage {
+                Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
+                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory or a device as a pool";
+                Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
+                Viewer Read GET "/v1/volumes" volumes() -> Vec<VolumeView>, "All volumes";
+                Operator Create POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";
+                Viewer Watch GET "/v1/volumes/{name}" volume/volume_after(name) -> VolumeView, "One volume";
+                Operator Write POST "/v1/volumes/{name}/attach" attach_volume(name): AttachVolume -> VolumeView, "Attach a volume to a VM, even while it runs";
+                Operator Write POST "/v1/volumes/{name}/detach" detach_volume(name) -> VolumeView, "Detach a volume from its VM, even while it runs";
+                Operator Start POST "/v1/volumes/{name}/grow" grow_volume(name): GrowVolume -> VolumeView, "Enlarge a volume";
+                Operator Start POST "/v1/volumes/{name}/move" move_volume(name): MoveVolume -> OperationView, "Migrate a replica to another pool";
+                Operator Start POST "/v1/volumes/{name}/replicas" add_replica(name): AddReplica -> VolumeView, "Add a replica to a volume";
+                Admin Write DELETE "/v1/volumes/{name}/replicas/{place}" remove_replica(name, place) -> VolumeView, "Remove a replica of a volume";
+                // Paths refer to the responding node. A started job finishes whether or not the client waits.
+                Operator Start POST "/v1/volumes/{name}/import" import_volume(name): ImportVolume -> TransferView, "Import an image as a new volume";
+                Admin Start POST "/v1/volumes/{name}/export" export_volume(name): ExportVolume -> TransferView, "Export a volume to an image";
+                Operator Start POST "/v1/transfers" import_vm(): ImportVm -> TransferView, "Create a VM from an image";
+                Operator Create POST "/v1/uploads" begin_upload(): BeginUpload -> UploadView, "Reserve space for an image upload";
+                Operator Start POST "/v1/installations" install_vm(): InstallVm -> TransferView, "Create a VM with an empty disk and an installer";
+                Viewer LocalWatch GET "/v1/transfers/{id}" transfer/transfer_after(id) -> TransferView, "One import or export";
+                Admin Start POST "/v1/volumes/{name}/verify" verify_volume(name): VerifyVolume -> VerificationView, "Compare the replicas of a volume";
+                Viewer LocalWatch GET "/v1/verifications/{node}/{id}" verification/verification_after(node, id) -> VerificationView, "One comparison";
+            }
+
+            "Snapshots."
+            Snapshots {
+                Viewer LocalRead GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
+                Operator Clone POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
+                Admin Write POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
+                Admin Restore POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Roll a stopped VM's volumes back to a snapshot";
+                Operator Clone POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Create a VM or volume from a snapshot";
+            }
+
+            "CPU, memory, disk and network usage."
+            ResourceUsage {
+                Viewer LocalRead GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
+                Viewer LocalRead GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<Usage>, "Usage of a host in the last hour, oldest first";
+                Viewer LocalRead GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<Usage>, "Usage of a VM in the last hour, oldest first";
+            }
+
+            "Remote users."
+            Users {
+                Viewer LocalRead GET "/v1/access" access() -> AccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
+                Admin Read GET "/v1/users" users() -> Vec<UserView>, "All users";
+                Admin Create POST "/v1/users" add_user(): AddUser -> KeyView, "Add a user; the first one enables the HTTPS API";
+                Admin Write POST "/v1/users/{name}/set" set_user(name): SetUser -> UserView, "Change a user's role";
+                Admin Write POST "/v1/users/{name}/key" replace_key(name) -> KeyView, "Issue a new key to a user; the old one and its sessions are revoked";
+                Admin Write DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
+            }
+
+            "Fault injection."
+            Chaos {
+                Viewer LocalRead GET "/v1/chaos" chaos() -> ChaosView, "The fault injection permission, and the active fault";
+                Admin Write POST "/v1/chaos/allow" allow_faults(): AllowFaults -> ChaosView, "Allow fault injection";
+                Admin Query POST "/v1/chaos/forecast" forecast_fault(): InjectFault -> FaultForecast, "Dry run of an injected fault";
+                Admin Start POST "/v1/chaos/inject" inject_fault(): InjectFault -> FaultView, "Inject a time-limited fault into a node";
+                Admin Write POST "/v1/chaos/abort" abort_faults(): AbortFaults -> ChaosView, "End the injected fault, and revoke the permission";
+            }
+        }
+    };
+}
+
+pub(crate) use verbs;
+
+/// The types that expansions of the table need.
+pub(crate) mod types {
+    pub(crate) use pollux_api::{
+        AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
+        Balance, BalanceView, BeginUpload, ChaosView, CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm,
+        CreateVolume, DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume,
+        HealingView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight,
+        MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PlanDevices, PlanVm, PoolView, Preflight,
+        PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser,
+        SetVm, SetVolume, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView,
+        UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
+        VolumeView, WhyView,
+    };
+}

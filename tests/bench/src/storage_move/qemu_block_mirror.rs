@@ -1,0 +1,138 @@
+//! QEMU's native storage migration: a raw file is mirrored to a `qemu-nbd` on the target, and the guest switches over
+//! to it.
+
+use std::{
+    fs::File,
+    net::TcpStream,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use pollux_bench::ChildGuard;
+use serde_json::{Value, json};
+
+use super::BenchDiskMigrator;
+use crate::{
+    disk_server,
+    migrator::{
+        qemu_command_line::{BenchQemuConfig, BenchQemuDisk, DISK, QemuMigrationRole},
+        qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
+    },
+    testbed::{BenchTestbed, node_address},
+};
+
+/// Port of the target, on the network between the nodes.
+const PORT: u16 = 10809;
+const MEMORY_MIB: u32 = 256;
+/// Timeout of a storage migration.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const JOB: &str = "move";
+
+pub(super) struct QemuStorageBenchVm<'a> {
+    testbed: &'a BenchTestbed,
+    qemu: StandaloneQemuProcess,
+    copy_mode: &'static str,
+    target: ChildGuard,
+    files: [PathBuf; 2],
+}
+
+impl<'a> QemuStorageBenchVm<'a> {
+    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, copy_mode: &'static str) -> Result<Self> {
+        let files = ["here", "there"].map(|name| testbed.files.join(name));
+        // A copy with the same holes.
+        let copied = Command::new("cp").args(["--sparse=always", "--"]).args([image, &files[0]]).status()?;
+        ensure!(copied.success(), "cannot copy the image");
+        let remote = File::create(&files[1])?;
+        remote.set_len(image.metadata()?.len())?;
+        File::open(&files[0])?.sync_all()?;
+        let target = serve(testbed, &files[1])?;
+        create_tap(&testbed.source)?;
+        let machine = BenchQemuConfig {
+            disk: Some(BenchQemuDisk::File(&files[0])),
+            ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
+        };
+        let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
+        Ok(Self { testbed, qemu, copy_mode, target, files })
+    }
+
+    async fn run_mirror(&self) -> Result<Duration> {
+        let started = Instant::now();
+        let host = node_address(&self.testbed.target)?;
+        // The file there is new: what is not written reads as zeros already.
+        let remote = json!({
+            "driver": "nbd", "node-name": "there", "discard": "unmap", "detect-zeroes": "unmap",
+            "server": { "type": "inet", "host": host, "port": PORT.to_string() },
+        });
+        self.qemu.execute("blockdev-add", remote).await?;
+        let job = json!({
+            "job-id": JOB, "device": DISK, "target": "there", "sync": "full", "copy-mode": self.copy_mode,
+            "target-is-zero": true,
+        });
+        if let Err(error) = self.qemu.execute("blockdev-mirror", job.clone()).await {
+            // Older QEMUs lack `target-is-zero`.
+            let mut job = job;
+            job.as_object_mut().and_then(|job| job.remove("target-is-zero"));
+            ensure!(error.to_string().contains("target-is-zero"), error);
+            self.qemu.execute("blockdev-mirror", job).await?;
+        }
+        self.wait_ready().await?;
+        let synced = started.elapsed();
+        self.qemu.execute("job-complete", json!({ "id": JOB })).await?;
+        while self.job().await?.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(synced)
+    }
+
+    async fn job(&self) -> Result<Option<Value>> {
+        Ok(self.qemu.execute("query-block-jobs", json!({})).await?.get(0).cloned())
+    }
+
+    async fn wait_ready(&self) -> Result<()> {
+        loop {
+            let job = self.job().await?.context("QEMU's job ended before it was ready")?;
+            ensure!(job["io-status"] == "ok", "QEMU's job failed: {job}");
+            if job["ready"] == true {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl BenchDiskMigrator for QemuStorageBenchVm<'_> {
+    fn migrate_disk(&mut self) -> Result<Duration> {
+        let result =
+            self.testbed.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, self.run_mirror()).await });
+        let Ok(result) = result else {
+            bail!("QEMU did not migrate the disk within {} s", MIGRATION_TIMEOUT.as_secs())
+        };
+        let synced =
+            result.map_err(|error| error.context(format!("QEMU did not migrate the disk{}", self.qemu.error_log())))?;
+        // The guest's disk is there now, and nowhere else.
+        let disks = self.testbed.runtime.block_on(self.qemu.execute("query-block", json!({})))?;
+        let node = &disks[0]["inserted"]["node-name"];
+        ensure!(node == "there", "the guest's disk is still {node}");
+        Ok(synced)
+    }
+
+    fn destroy(self: Box<Self>) -> Result<()> {
+        let Self { testbed, qemu, target, files, .. } = *self;
+        drop(qemu);
+        drop(target);
+        delete_tap(&testbed.source)?;
+        files.iter().try_for_each(|file| Ok(std::fs::remove_file(file)?))
+    }
+}
+
+fn serve(testbed: &BenchTestbed, file: &Path) -> Result<ChildGuard> {
+    let (host, port) = (node_address(&testbed.target)?, PORT.to_string());
+    let path = file.to_string_lossy();
+    let mut argv = vec!["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--discard=unmap"];
+    argv.extend(["--shared=4", "--bind", &host, "--port", &port, &path]);
+    let listens = || Ok(testbed.source.in_netns(|| TcpStream::connect((&*host, PORT)).is_ok())?);
+    disk_server::start("qemu-nbd", testbed.target.command(&argv), listens)
+}

@@ -1,0 +1,111 @@
+//! The metrics of a storage migration, and their summary over many runs.
+
+use std::{fmt, time::Duration};
+
+use pollux_bench::MedianAndRange;
+
+use super::BenchedDiskMoveSystem;
+use crate::comparison::{self, BenchMetric, CompetitorComparison, SystemSample};
+
+const CASE: &str = "quarter-full";
+/// Longest that the guest may wait for its disk, in milliseconds (docs/performance.md).
+const STALL_MS_MAX: f64 = 50.0;
+
+/// The measurements of one storage migration.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StorageMoveSample {
+    pub(super) total: Duration,
+    /// Until both were in sync. Pollux then compares them.
+    pub(super) synced: Duration,
+    pub(super) wire_bytes: u64,
+    /// 99th percentile guest write latency in the second before the migration, and during it.
+    pub(super) idle_p99_us: u64,
+    pub(super) p99_us: u64,
+    pub(super) longest_ms: u64,
+}
+
+/// The guest's longest disk request.
+const LONGEST: BenchMetric = BenchMetric { name: "longest_ms", digits: 0 };
+
+impl StorageMoveSample {
+    pub(super) fn values(&self) -> Vec<(BenchMetric, f64)> {
+        vec![
+            (BenchMetric { name: "total_s", digits: 2 }, self.total.as_secs_f64()),
+            (BenchMetric { name: "equal_s", digits: 2 }, self.synced.as_secs_f64()),
+            (BenchMetric { name: "wire_bytes", digits: 0 }, self.wire_bytes as f64),
+            (BenchMetric { name: "write_p99_us", digits: 0 }, self.p99_us as f64),
+            (BenchMetric { name: "before_p99_us", digits: 0 }, self.idle_p99_us as f64),
+            (LONGEST, self.longest_ms as f64),
+        ]
+    }
+}
+
+impl fmt::Display for StorageMoveSample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { total, synced, wire_bytes, idle_p99_us, p99_us, longest_ms } = self;
+        write!(
+            f,
+            "{:7.2} s, equal after {:7.2} s; {:6.0} MB on the wire; writes took {p99_us} us (p99; {idle_p99_us} before), \
+             the longest wait {longest_ms} ms",
+            total.as_secs_f64(),
+            synced.as_secs_f64(),
+            *wire_bytes as f64 / 1e6
+        )
+    }
+}
+
+pub(super) fn compare(samples: &[SystemSample]) -> Vec<CompetitorComparison> {
+    comparison::compare(CASE, samples, &BenchedDiskMoveSystem::PEERS.map(BenchedDiskMoveSystem::name))
+}
+
+/// Medians, with the range in parentheses.
+pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
+    let mut lines = vec![format!("{:14} {:>34} {:>34} {:>6}  PEER'S NAME", "METRIC", "POLLUX", "PEER", "RATIO")];
+    for it in comparisons {
+        let [ours, theirs] = [it.pollux, it.peer].map(|side| comparison::cells(side, it.metric.digits).join(" "));
+        lines.push(format!("{:14} {ours:>34} {theirs:>34} {:>6.2}  {}", it.metric.name, it.ratio(), it.peer_name));
+    }
+    lines.join("\n")
+}
+
+/// The guest sees no stall above what is allowed.
+pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
+    let ours = comparisons.iter().find(|it| it.metric == LONGEST).map(|it| it.pollux);
+    let judge = |MedianAndRange { median, most, .. }: MedianAndRange| {
+        let met = if most <= STALL_MS_MAX { "met   " } else { "MISSED" };
+        format!("{met}  {CASE} longest_ms {median:.0}, at most {most:.0}; {STALL_MS_MAX:.0} is allowed")
+    };
+    ours.map(judge).into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_bench::BenchRow;
+
+    use super::*;
+    use crate::comparison::{POLLUX, rows};
+
+    fn sample(seconds: u64, longest_ms: u64) -> Vec<(BenchMetric, f64)> {
+        let total = Duration::from_secs(seconds);
+        StorageMoveSample { total, synced: total / 2, wire_bytes: 1_000, idle_p99_us: 1, p99_us: 2, longest_ms }
+            .values()
+    }
+
+    #[test]
+    fn a_stall_is_judged_by_the_longest_of_all_runs() {
+        let with = |ms| compare(&[(POLLUX, sample(4, 20)), (POLLUX, sample(4, ms)), ("qemu-mirror", sample(2, 90))]);
+        assert!(verdicts(&with(50))[0].starts_with("met"));
+        assert!(verdicts(&with(51))[0].starts_with("MISSED"));
+        assert!(verdicts(&[]).is_empty());
+    }
+
+    #[test]
+    fn rows_and_table_have_a_line_for_each_metric_and_peer_that_was_measured() {
+        let comparisons = compare(&[(POLLUX, sample(4, 1)), ("qemu-mirror", sample(2, 1))]);
+        assert_eq!(rows(&comparisons)[0], BenchRow::new(CASE, "total_s", 4.0, 2.0, "qemu-mirror"));
+        assert_eq!(comparisons.len(), sample(4, 1).len());
+        let table = table(&comparisons);
+        let places: Vec<_> = table.lines().map(|line| line.find("qemu-").or_else(|| line.find("PEER'S"))).collect();
+        assert!(places.iter().all(|place| *place == places[0]), "{table}");
+    }
+}
