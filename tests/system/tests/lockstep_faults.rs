@@ -14,6 +14,7 @@ fn run_cases(cases: impl IntoIterator<Item = (Failpoint, LockstepFault)>) {
 
 /// A different fault at each failpoint.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_lockstep_survives_faults_at_owner_failpoints() {
     run_cases(FAILPOINTS.into_iter().zip(LockstepFault::ALL).filter(|(point, _)| at_owner(*point)));
 }

@@ -7,6 +7,7 @@ const BLOCKS: u32 = 2048;
 const RATE: u32 = 100;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_mirrored_disk_survives_replica_faults_and_migration() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
