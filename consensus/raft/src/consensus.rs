@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    election_state::{self, RaftCoreState},
+    election_state::{self, PolledRaftElectionState},
     election_stats::{ElectionCounter, ElectionStats},
     ha_lease_grants::LeaseGrantTable,
     leader_tracking, liveness,
@@ -28,11 +28,11 @@ use crate::{
     openraft_types::{Leadership, Raft, RaftMember},
     peers::RaftPeers,
     pre_vote,
-    propose::{InFlightProposals, ProposeError},
+    propose::{ProposalAppendTracker, ProposeError},
     rpc_messages::ConsensusNetwork,
     store::{
         RaftStoreOpenMode,
-        database::{RaftStoreError, RaftStoreLocation, StoreId},
+        database::{RaftStoreError, RaftStoreId, RaftStoreLocation},
         fault_injection::InjectedRaftLogFault,
         log::RaftLogStore,
     },
@@ -117,7 +117,7 @@ struct ConsensusInner {
     removal_lock: Arc<tokio::sync::Mutex<()>>,
     incarnation: watch::Sender<Option<Incarnation>>,
     leader: watch::Sender<Option<NodeId>>,
-    core: watch::Sender<RaftCoreState>,
+    core: watch::Sender<PolledRaftElectionState>,
     election_counter: Mutex<ElectionCounter>,
     /// The last contact with the current leader.
     last_contact: Mutex<Option<Instant>>,
@@ -217,11 +217,11 @@ impl Consensus {
     }
 
     /// The last polled state of openraft's core.
-    pub(crate) fn core(&self) -> watch::Receiver<RaftCoreState> {
+    pub(crate) fn core(&self) -> watch::Receiver<PolledRaftElectionState> {
         self.0.core.subscribe()
     }
 
-    pub(crate) fn set_core_state(&self, state: RaftCoreState) {
+    pub(crate) fn set_core_state(&self, state: PolledRaftElectionState) {
         let vote = self.leadership().borrow().vote;
         self.0.election_counter.lock().observe(self.node().0, &vote);
         self.0.core.send_replace(state);
@@ -264,7 +264,7 @@ impl Consensus {
 
     /// The id of its store. The caller has to keep it outside the store and pass it at every later start.
     #[must_use]
-    pub fn store(&self) -> StoreId {
+    pub fn store(&self) -> RaftStoreId {
         self.0.engine.borrow().store
     }
 
@@ -359,7 +359,7 @@ impl Consensus {
         &self.0.removal_lock
     }
 
-    pub(crate) fn in_flight(&self) -> &Arc<InFlightProposals> {
+    pub(crate) fn in_flight(&self) -> &Arc<ProposalAppendTracker> {
         &self.0.shared.in_flight
     }
 

@@ -78,7 +78,7 @@ impl LeaderAndVoters {
 
 /// The last polled state of openraft's core.
 #[derive(Debug, Clone, Default)]
-pub(crate) enum RaftCoreState {
+pub(crate) enum PolledRaftElectionState {
     /// Not polled yet, or no response within a lease: the node has no contact with peers.
     #[default]
     Unknown,
@@ -99,17 +99,17 @@ pub(crate) async fn run(consensus: Consensus) {
                 if let Some(at) = last_leader_contact(&consensus, &election) {
                     consensus.record_contact(at);
                 }
-                consensus.set_core_state(RaftCoreState::Known(election));
+                consensus.set_core_state(PolledRaftElectionState::Known(election));
             }
             Ok(Err(error)) => {
                 // `log_failure_recovery` reports the reason, and the recovery.
                 tracing::debug!(%error, "the consensus core has stopped");
-                consensus.set_core_state(RaftCoreState::Stopped);
+                consensus.set_core_state(PolledRaftElectionState::Stopped);
             }
-            Err(_) => consensus.set_core_state(RaftCoreState::Unknown),
+            Err(_) => consensus.set_core_state(PolledRaftElectionState::Unknown),
         }
         tokio::select! {
-            () = consensus.stopping() => return consensus.set_core_state(RaftCoreState::Stopped),
+            () = consensus.stopping() => return consensus.set_core_state(PolledRaftElectionState::Stopped),
             Ok(()) = leadership.changed() => {}
             () = tokio::time::sleep(consensus.timing().heartbeat) => {}
         }

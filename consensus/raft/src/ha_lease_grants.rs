@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::{
     consensus::Consensus,
     linearizable_read::LeadershipCheckError,
-    rpc_messages::{self, LeaderRpcError, LeaseReply, LeaseRequest},
+    rpc_messages::{self, GuestLeaseRequest, LeaderRpcError, LeaseReply},
 };
 
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
@@ -54,7 +54,7 @@ impl TermLeaseGrants {
 
 /// Denies a node's lease renewals until dropped.
 #[derive(Debug)]
-pub(crate) struct LeaseRenewalBlock {
+pub(crate) struct LeaseRenewalDenialGuard {
     leases: Arc<LeaseGrantTable>,
     term: u64,
     node: NodeId,
@@ -98,7 +98,7 @@ impl LeaseGrantTable {
     ///
     /// # Errors
     /// The remaining lease time.
-    fn block_renewal(self: &Arc<Self>, term: u64, node: NodeId) -> Result<LeaseRenewalBlock, Duration> {
+    fn block_renewal(self: &Arc<Self>, term: u64, node: NodeId) -> Result<LeaseRenewalDenialGuard, Duration> {
         let mut grants = self.lock_for_term(term);
         if grants.term != term {
             return Err(LEASE);
@@ -109,11 +109,11 @@ impl LeaseGrantTable {
             return Err(left);
         }
         *grants.blocked.entry(node).or_default() += 1;
-        Ok(LeaseRenewalBlock { leases: Arc::clone(self), term, node })
+        Ok(LeaseRenewalDenialGuard { leases: Arc::clone(self), term, node })
     }
 }
 
-impl Drop for LeaseRenewalBlock {
+impl Drop for LeaseRenewalDenialGuard {
     fn drop(&mut self) {
         let mut grants = self.leases.lock_for_term(self.term);
         if grants.term == self.term
@@ -139,7 +139,7 @@ impl Consensus {
         wait: Duration,
     ) -> Result<Vec<VmId>, LeaderRpcError> {
         let me = self.node();
-        let request = &LeaseRequest { vms };
+        let request = &GuestLeaseRequest { vms };
         let targets = self.heartbeat_targets();
         let pending = targets.into_iter().map(|node| async move {
             let reply = if node == me {
@@ -166,7 +166,7 @@ impl Consensus {
     }
 
     /// On the leader, grants leases for the VMs that `node` owns at these generations in the committed state.
-    pub(crate) async fn grant_leases(&self, node: NodeId, request: &LeaseRequest, wait: Duration) -> LeaseReply {
+    pub(crate) async fn grant_leases(&self, node: NodeId, request: &GuestLeaseRequest, wait: Duration) -> LeaseReply {
         let term = match self.catch_up_as_leader(wait).await {
             Ok(term) => term,
             Err(why) => return LeaseReply::NotNow { why: why.to_string() },
@@ -188,7 +188,7 @@ impl Consensus {
         &self,
         term: u64,
         proposal: &mut Proposal,
-    ) -> Result<Option<LeaseRenewalBlock>, LeadershipCheckError> {
+    ) -> Result<Option<LeaseRenewalDenialGuard>, LeadershipCheckError> {
         let Some((vm, expect, waited)) = proposal.command.lease_wait() else { return Ok(None) };
         *waited = term;
         let state = self.watch().borrow().state.clone();

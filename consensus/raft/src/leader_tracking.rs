@@ -12,7 +12,7 @@ use pollux_state::id::NodeId;
 
 use crate::{
     consensus::Consensus,
-    election_state::{LeaderAndVoters, RaftCoreState},
+    election_state::{LeaderAndVoters, PolledRaftElectionState},
 };
 
 /// Publishes the leader until the consensus layer stops.
@@ -22,10 +22,12 @@ pub(crate) async fn run(consensus: Consensus) {
     loop {
         let state = core.borrow_and_update().clone();
         let leader = match state {
-            RaftCoreState::Known(election) if has_leader_contact(&consensus, &election) => {
+            PolledRaftElectionState::Known(election) if has_leader_contact(&consensus, &election) => {
                 leadership.borrow().current_leader.map(NodeId)
             }
-            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => None,
+            PolledRaftElectionState::Known(_) | PolledRaftElectionState::Unknown | PolledRaftElectionState::Stopped => {
+                None
+            }
         };
         consensus.set_leader(leader);
         tokio::select! {

@@ -54,7 +54,7 @@ pub use consensus::{ClusterBootstrapError, Consensus, ConsensusConfig, Consensus
 pub use election_stats::ElectionStats;
 pub use linearizable_read::LinearizableReadError;
 pub use liveness::{HEARTBEAT_INTERVAL, LivenessQueryError};
-pub use node_removal::{LostLogEntries, NodeRemovalNotice};
+pub use node_removal::{LostLogEntries, OwnNodeRemovalEvidence};
 pub use pollux_state::{
     AppliedState,
     failure_detector::{LivenessVerdict, NodeHealth, RaftLogHealth},
@@ -63,7 +63,7 @@ pub use propose::ProposeError;
 pub use rpc_messages::{LeaderRpcError, RaftRpcError};
 pub use status::{ConsensusStatus, RaftRole};
 pub use store::{
-    database::{RaftStoreError, RaftStoreLocation, StoreId},
+    database::{RaftStoreError, RaftStoreId, RaftStoreLocation},
     fault_injection::InjectedRaftLogFault,
     simulated_disk::SimulatedLogDisk,
 };

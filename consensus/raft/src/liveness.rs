@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use crate::{
     consensus::Consensus,
     linearizable_read::LeadershipCheckError,
-    rpc_messages::{self, HeartbeatRequest, LivenessReply},
+    rpc_messages::{self, AllNodesLivenessReply, HeartbeatRequest},
 };
 
 /// Interval between a node's heartbeats to the leader.
@@ -241,24 +241,24 @@ impl Consensus {
 
     /// This node's verdicts, if its leadership is confirmed: an unknowingly deposed leader would declare all others
     /// dead.
-    pub(crate) async fn local_liveness(&self, wait: Duration) -> LivenessReply {
+    pub(crate) async fn local_liveness(&self, wait: Duration) -> AllNodesLivenessReply {
         let term = match self.confirm_leadership(wait).await {
             Ok(leads) => leads.term,
-            Err(why) => return LivenessReply::NotNow { why: why.to_string() },
+            Err(why) => return AllNodesLivenessReply::NotNow { why: why.to_string() },
         };
         match self.heartbeats().health(term) {
-            Some(nodes) => LivenessReply::Nodes { nodes, term },
-            None => LivenessReply::NotNow { why: "newly elected".to_owned() },
+            Some(nodes) => AllNodesLivenessReply::Nodes { nodes, term },
+            None => AllNodesLivenessReply::NotNow { why: "newly elected".to_owned() },
         }
     }
 }
 
 /// Accepts a leader's verdicts unless they are from a term before `term`, the latest that this node knows.
-fn check_term(reply: LivenessReply, term: u64) -> Result<Vec<NodeHealth>, LeadershipCheckError> {
+fn check_term(reply: AllNodesLivenessReply, term: u64) -> Result<Vec<NodeHealth>, LeadershipCheckError> {
     match reply {
-        LivenessReply::Nodes { nodes, term: of } if of >= term => Ok(nodes),
-        LivenessReply::Nodes { term: of, .. } => Err(LeadershipCheckError::StaleTerm(of, term)),
-        LivenessReply::NotNow { why } => Err(LeadershipCheckError::Remote(RemoteError(why))),
+        AllNodesLivenessReply::Nodes { nodes, term: of } if of >= term => Ok(nodes),
+        AllNodesLivenessReply::Nodes { term: of, .. } => Err(LeadershipCheckError::StaleTerm(of, term)),
+        AllNodesLivenessReply::NotNow { why } => Err(LeadershipCheckError::Remote(RemoteError(why))),
     }
 }
 
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn reply_from_an_earlier_term_is_rejected() {
-        let list = |term| LivenessReply::Nodes { nodes: Vec::new(), term };
+        let list = |term| AllNodesLivenessReply::Nodes { nodes: Vec::new(), term };
         assert!(check_term(list(4), 4).is_ok());
         assert!(check_term(list(5), 4).is_ok(), "this node has yet to learn of the term");
         assert!(check_term(list(3), 4).is_err_and(|why| why.to_string().contains("term 3")));

@@ -15,14 +15,14 @@ use crate::openraft_types::{LogId, TypeConfig, Vote};
 
 /// The last entry that a follower has acknowledged to the leader of this vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FollowerAck {
+pub(crate) struct FollowerLastAckedEntry {
     pub(crate) vote: Vote,
     pub(crate) last: LogId,
 }
 
 /// The latest acknowledgement of each node.
 #[derive(Debug, Default)]
-pub(crate) struct FollowerAcks(Mutex<BTreeMap<u64, FollowerAck>>);
+pub(crate) struct FollowerAcks(Mutex<BTreeMap<u64, FollowerLastAckedEntry>>);
 
 /// The entries that a request sends to a follower.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +47,7 @@ impl FollowerAcks {
         node: u64,
         range: &AppendEntriesRange,
         response: &AppendEntriesResponse<u64>,
-    ) -> Option<FollowerAck> {
+    ) -> Option<FollowerLastAckedEntry> {
         match response {
             AppendEntriesResponse::Success => self.record(node, range.vote, range.last),
             AppendEntriesResponse::PartialSuccess(last) => self.record(node, range.vote, *last),
@@ -61,13 +61,13 @@ impl FollowerAcks {
     pub(crate) fn record(&self, node: u64, vote: Vote, last: Option<LogId>) {
         let Some(last) = last else { return };
         let mut acks = self.0.lock();
-        let ack = acks.entry(node).or_insert(FollowerAck { vote, last });
+        let ack = acks.entry(node).or_insert(FollowerLastAckedEntry { vote, last });
         // Answers may arrive out of order; those to another leader are not binding.
-        *ack = FollowerAck { vote, last: if ack.vote == vote { ack.last.max(last) } else { last } };
+        *ack = FollowerLastAckedEntry { vote, last: if ack.vote == vote { ack.last.max(last) } else { last } };
     }
 
     /// The node answered that it lacks the entry before those in the request.
-    fn find_violated(&self, node: u64, range: &AppendEntriesRange) -> Option<FollowerAck> {
+    fn find_violated(&self, node: u64, range: &AppendEntriesRange) -> Option<FollowerLastAckedEntry> {
         let acks = self.0.lock();
         let ack = acks.get(&node).filter(|ack| ack.vote == range.vote)?;
         (range.prev <= Some(ack.last)).then_some(*ack)
@@ -98,7 +98,7 @@ mod tests {
         acks.check_response(2, &range(1, 4, 5), &AppendEntriesResponse::Success);
         assert_eq!(acks.check_response(2, &range(1, 8, 9), &conflict), None, "beyond what it acknowledged");
         let violated = acks.check_response(2, &range(1, 7, 9), &conflict);
-        assert_eq!(violated, Some(FollowerAck { vote: Vote::new_committed(1, 1), last: entry(7) }));
+        assert_eq!(violated, Some(FollowerLastAckedEntry { vote: Vote::new_committed(1, 1), last: entry(7) }));
         assert_eq!(acks.check_response(3, &range(1, 7, 9), &conflict), None, "another node's");
     }
 

@@ -215,7 +215,7 @@ async fn new_voters_respond(consensus: &Consensus, metrics: &Metrics, voters: &B
 
 #[cfg(test)]
 mod tests {
-    use pollux_state::node::{HostInfo, Node};
+    use pollux_state::node::{HostCapabilities, Node};
 
     use super::*;
 
@@ -226,7 +226,7 @@ mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             key: [0; 32],
             incarnation: Incarnation(1),
-            facts: HostInfo::default(),
+            facts: HostCapabilities::default(),
             joined: 0,
             authority: false,
             labels: Default::default(),

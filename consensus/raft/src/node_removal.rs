@@ -20,7 +20,7 @@ use crate::{
     consensus::Consensus,
     linearizable_read::{ConfirmedLeader, LeadershipCheckError},
     liveness::HEARTBEAT_INTERVAL_MS,
-    lost_entry_detection::FollowerAck,
+    lost_entry_detection::FollowerLastAckedEntry,
     membership_reconciler,
     openraft_types::{LogId, Vote},
     voter_selection::{self, VoterCandidate},
@@ -51,11 +51,11 @@ impl From<LeadershipCheckError> for LeaderProposalVeto {
 /// A report of lost entries does not apply to this node.
 #[derive(Debug, thiserror::Error)]
 #[error("this node has all entries that it acknowledged: its last entry is {0:?}, its vote {1}")]
-pub(crate) struct NoEntriesLost(Option<LogId>, Vote);
+pub(crate) struct InapplicableLogLossReport(Option<LogId>, Vote);
 
 /// How this node learned that it was removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeRemovalNotice {
+pub enum OwnNodeRemovalEvidence {
     /// From the log.
     Committed,
     /// A peer with a newer log no longer admits it, and sent this message.
@@ -262,25 +262,28 @@ impl Consensus {
     }
 
     /// Waits until this node was removed from the cluster.
-    pub async fn wait_for_removal(&self) -> NodeRemovalNotice {
+    pub async fn wait_for_removal(&self) -> OwnNodeRemovalEvidence {
         let me = self.node();
         let mut view = self.watch();
         let mut notice = self.peers().removal_notice();
         tokio::select! {
-            Ok(_) = view.wait_for(|view| view.state.is_removed(me)) => NodeRemovalNotice::Committed,
-            Ok(message) = notice.wait_for(Option::is_some) => NodeRemovalNotice::RejectedByPeer(message.clone().unwrap_or_default()),
+            Ok(_) = view.wait_for(|view| view.state.is_removed(me)) => OwnNodeRemovalEvidence::Committed,
+            Ok(message) = notice.wait_for(Option::is_some) => OwnNodeRemovalEvidence::RejectedByPeer(message.clone().unwrap_or_default()),
             else => std::future::pending().await,
         }
     }
 
     /// The leader reports that this node lacks entries that it had acknowledged. This is accepted only from the leader
     /// that the node follows, and only if its log is indeed that short.
-    pub(crate) async fn handle_lost_entries(&self, ack: &FollowerAck) -> Result<(), NoEntriesLost> {
+    pub(crate) async fn handle_lost_entries(
+        &self,
+        ack: &FollowerLastAckedEntry,
+    ) -> Result<(), InapplicableLogLossReport> {
         let engine = self.engine();
         let vote = engine.raft.metrics().borrow().vote;
         let last = engine.log.last();
         if vote != ack.vote || last >= Some(ack.last) {
-            return Err(NoEntriesLost(last, vote));
+            return Err(InapplicableLogLossReport(last, vote));
         }
         let last = last.map_or(0, |last| last.index);
         let lost = LostLogEntries { last, acknowledged: ack.last.index };

@@ -15,11 +15,11 @@ use crate::{
     consensus::{ConsensusConfig, ConsensusStartError, openraft_config},
     openraft_types::{Raft, StorageError, Vote},
     peers::RaftPeers,
-    propose::InFlightProposals,
+    propose::ProposalAppendTracker,
     seeded_runtime::with_seed,
     store::{
         self, OpenedRaftStore, RaftStoreOpenMode,
-        database::{RaftLogDatabase, StoreId},
+        database::{RaftLogDatabase, RaftStoreId},
         fault_injection::LogFaultInjector,
         log::RaftLogStore,
         writer::RaftStoreWriter,
@@ -33,7 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RaftEngineShared {
     pub(crate) config: ConsensusConfig,
     pub(crate) peers: RaftPeers,
-    pub(crate) in_flight: Arc<InFlightProposals>,
+    pub(crate) in_flight: Arc<ProposalAppendTracker>,
     pub(crate) view: Arc<watch::Sender<AppliedState>>,
     pub(crate) log_faults: Arc<LogFaultInjector>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct RaftEngine {
     pub(crate) raft: Raft,
     pub(crate) log: RaftLogStore,
     pub(crate) writer: RaftStoreWriter,
-    pub(crate) store: StoreId,
+    pub(crate) store: RaftStoreId,
     disk: Arc<RaftLogDatabase>,
 }
 

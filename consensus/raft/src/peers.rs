@@ -14,7 +14,7 @@ use pollux_state::{AppliedState, id::NodeId};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    lost_entry_detection::{AppendEntriesRange, FollowerAck, FollowerAcks},
+    lost_entry_detection::{AppendEntriesRange, FollowerAcks, FollowerLastAckedEntry},
     openraft_types::{RaftMember, TypeConfig},
     rpc_messages::{
         Append, ConsensusNetwork, RaftRpc, RaftRpcError, ReportLostEntries, RequestVote, SnapshotChunk, call_rpc,
@@ -130,7 +130,7 @@ impl RaftPeerClient {
     /// unreachable.
     async fn report_lost_entries<F: std::error::Error>(
         &self,
-        lost: FollowerAck,
+        lost: FollowerLastAckedEntry,
         option: &RPCOption,
     ) -> PeerRpcError<F> {
         let node = NodeId(self.target);

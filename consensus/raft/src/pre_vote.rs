@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::{
     consensus::Consensus,
-    election_state::{LeaderAndVoters, RaftCoreState},
+    election_state::{LeaderAndVoters, PolledRaftElectionState},
     peers::RaftPeers,
     rpc_messages::{PreVote, PreVoteRequest},
     timing::RaftTiming,
@@ -31,21 +31,25 @@ pub(crate) async fn run(consensus: Consensus) {
     loop {
         let state = core.borrow_and_update().clone();
         let open = match &state {
-            RaftCoreState::Known(local) if !local.leading && !local.has_leader_contact => {
+            PolledRaftElectionState::Known(local) if !local.leading && !local.has_leader_contact => {
                 majority_agrees(consensus.node(), local, consensus.peers(), consensus.timing()).await
             }
             // A node that does not know its last log entry must not lead.
-            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => false,
+            PolledRaftElectionState::Known(_) | PolledRaftElectionState::Unknown | PolledRaftElectionState::Stopped => {
+                false
+            }
         };
         // A node that has lost acknowledged entries must not lead.
         let open = open && consensus.lost_entries().borrow().is_none();
         consensus.raft().runtime_config().elect(open);
         let timing = consensus.timing();
         let turn = match &state {
-            RaftCoreState::Known(local) if open => {
+            PolledRaftElectionState::Known(local) if open => {
                 local.campaign_time(consensus.node().0, &witnesses(&consensus), timing)
             }
-            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => None,
+            PolledRaftElectionState::Known(_) | PolledRaftElectionState::Unknown | PolledRaftElectionState::Stopped => {
+                None
+            }
         };
         // The core may not have reported this node's candidacy yet.
         let again = campaigned_at.is_none_or(|at| at.elapsed() > timing.election_max);

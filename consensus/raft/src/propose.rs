@@ -28,7 +28,7 @@ use tokio::{
 use crate::{
     consensus::Consensus,
     encoding::{RaftCodecError, check_proposal},
-    ha_lease_grants::LeaseRenewalBlock,
+    ha_lease_grants::LeaseRenewalDenialGuard,
     leader_tracking,
     node_removal::LeaderProposalVeto,
     openraft_types::{Entry, Raft, Vote},
@@ -258,7 +258,7 @@ impl Consensus {
         proposal: &mut Proposal,
         lost: Option<NodeId>,
         wait: Duration,
-    ) -> Result<PendingProposalGuards, LeaderProposalVeto> {
+    ) -> Result<GuardsHeldUntilOutcome, LeaderProposalVeto> {
         // A partitioned openraft leader keeps leading, and would queue proposals for as long as that lasts.
         if !leader_tracking::has_quorum_contact(self) {
             return Err(LeaderProposalVeto::Retry("it cannot reach a majority".to_owned()));
@@ -279,14 +279,14 @@ impl Consensus {
             let term = self.catch_up_as_leader(wait).await?;
             block = self.revoke_lease(term, proposal)?;
         }
-        Ok(PendingProposalGuards { removal: lock.map(|lock| (lock, leader_term)), block })
+        Ok(GuardsHeldUntilOutcome { removal: lock.map(|lock| (lock, leader_term)), block })
     }
 
     /// Writes an entry, even if nobody waits for its outcome any more. The reservations last until that is known.
     fn start_writing(
         &self,
         proposal: Proposal,
-        PendingProposalGuards { removal, block }: PendingProposalGuards,
+        GuardsHeldUntilOutcome { removal, block }: GuardsHeldUntilOutcome,
     ) -> JoinHandle<Option<Result<AppliedEntry, ProposalAppendFailure>>> {
         let raft = self.raft();
         let (ended, end) = oneshot::channel::<()>();
@@ -317,10 +317,10 @@ impl Consensus {
 }
 
 /// Guards held until an entry's outcome is known.
-struct PendingProposalGuards {
+struct GuardsHeldUntilOutcome {
     /// The lock that serializes removals, and the term in which this one was checked.
     removal: Option<(OwnedMutexGuard<()>, u64)>,
-    block: Option<LeaseRenewalBlock>,
+    block: Option<LeaseRenewalDenialGuard>,
 }
 
 struct ProposalAppendFailure {
@@ -341,7 +341,7 @@ async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, Proposal
 
 /// Tracks which of the proposals in progress have reached the store.
 #[derive(Debug, Default)]
-pub(crate) struct InFlightProposals {
+pub(crate) struct ProposalAppendTracker {
     watched: Mutex<BTreeMap<OpId, InFlightProposal>>,
 }
 
@@ -351,7 +351,7 @@ struct InFlightProposal {
     appended: Arc<AtomicBool>,
 }
 
-impl InFlightProposals {
+impl ProposalAppendTracker {
     fn watch(self: &Arc<Self>, id: OpId) -> InFlightProposalGuard {
         let mut watched = self.watched.lock();
         let entry = watched.entry(id).or_default();
@@ -372,7 +372,7 @@ impl InFlightProposals {
 
 /// One attempt for one proposal, from before openraft gets it until its outcome is known.
 struct InFlightProposalGuard {
-    all: Arc<InFlightProposals>,
+    all: Arc<ProposalAppendTracker>,
     id: OpId,
     appended: Arc<AtomicBool>,
 }

@@ -22,7 +22,7 @@ use crate::{
     rpc_messages::{PreVote, PreVoteRequest, RaftRpc},
     store::{
         self, RaftStoreOpenMode,
-        database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, RaftStoreLocation, StoreId, codec_failed},
+        database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, RaftStoreId, RaftStoreLocation, codec_failed},
     },
 };
 
@@ -67,7 +67,7 @@ impl ReplayedSurvivorLog {
 ///
 /// # Errors
 /// [`RaftStoreError`].
-pub async fn read(path: &Path, known: StoreId) -> Result<ReplayedSurvivorLog, RaftStoreError> {
+pub async fn read(path: &Path, known: RaftStoreId) -> Result<ReplayedSurvivorLog, RaftStoreError> {
     let failed = |error: &dyn Display| RaftStoreError::Io { what: "reading the log", reason: error.to_string() };
     let store = RaftStoreLocation::Dir { path: path.to_owned(), known: Some(known) };
     let (view, watched) = watch::channel(AppliedState::default());
@@ -133,7 +133,7 @@ pub fn write(
     state: &ClusterState,
     position: LogEntryPosition,
     (founder, address): (NodeId, SocketAddr),
-) -> Result<StoreId, RaftStoreError> {
+) -> Result<RaftStoreId, RaftStoreError> {
     let failed = |error| codec_failed("writing the log", error);
     let disk = RaftLogDatabase::open(&RaftStoreLocation::Dir { path: path.to_owned(), known: None })?;
     let last = LogId::new(CommittedLeaderId::new(position.term, founder.0), position.index);

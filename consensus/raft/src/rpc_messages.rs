@@ -21,7 +21,7 @@ use pollux_wire::{rpc_error_codes::RemoteError, rpc_method_numbers};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    lost_entry_detection::FollowerAck,
+    lost_entry_detection::FollowerLastAckedEntry,
     openraft_types::{LogId, TypeConfig},
 };
 
@@ -59,7 +59,7 @@ exchange!(
 );
 exchange!(
     /// The receiver acknowledged these entries to the sender, and lacks them.
-    ReportLostEntries = rpc_method_numbers::LOG_LOST, FollowerAck => ()
+    ReportLostEntries = rpc_method_numbers::LOG_LOST, FollowerLastAckedEntry => ()
 );
 exchange!(
     /// A pre-vote, requested before openraft may start an election.
@@ -79,17 +79,17 @@ exchange!(
 );
 exchange!(
     /// The leader's list of live nodes.
-    Liveness = rpc_method_numbers::LIVENESS, () => LivenessReply
+    Liveness = rpc_method_numbers::LIVENESS, () => AllNodesLivenessReply
 );
 
 exchange!(
     /// Renew the leases of these guests.
-    Lease = rpc_method_numbers::LEASE, LeaseRequest => LeaseReply
+    Lease = rpc_method_numbers::LEASE, GuestLeaseRequest => LeaseReply
 );
 
 /// The guests of one node that need a lease, each with the generation at which it runs them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct LeaseRequest {
+pub(crate) struct GuestLeaseRequest {
     pub(crate) vms: Vec<(VmId, Generation)>,
 }
 
@@ -154,7 +154,7 @@ pub(crate) enum ReadIndexReply {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum LivenessReply {
+pub(crate) enum AllNodesLivenessReply {
     /// The leader's verdict on every member.
     Nodes {
         nodes: Vec<NodeHealth>,
@@ -224,7 +224,7 @@ pub(crate) async fn call_rpc<E: RaftRpc>(
 #[cfg(test)]
 mod tests {
     use openraft::CommittedLeaderId;
-    use pollux_state::{Command, Outcome, failure_detector::LivenessVerdict, id::OpId};
+    use pollux_state::{ApplyOutcome, Command, failure_detector::LivenessVerdict, id::OpId};
     use serde_json::{Value, json};
 
     use super::*;
@@ -250,7 +250,7 @@ mod tests {
         assert_decodes_as(&pinned, &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None });
         let pinned = json!({ "proposal": cancel, "wait_ms": 2000, "lost": 3 });
         assert_decodes_as(&pinned, &ProposeRequest { proposal, wait_ms: 2_000, lost: Some(NodeId(3)) });
-        let done = ProposeReply::Applied(AppliedEntry { index: 9, outcome: Outcome::Done });
+        let done = ProposeReply::Applied(AppliedEntry { index: 9, outcome: ApplyOutcome::Done });
         assert_decodes_as(&json!({ "Applied": { "index": 9, "outcome": "Done" } }), &done);
         let elsewhere = ProposeReply::NotAppended { leader: Some(NodeId(1)), why: "no".into() };
         assert_decodes_as(&json!({ "NotAppended": { "leader": 1, "why": "no" } }), &elsewhere);
@@ -264,11 +264,11 @@ mod tests {
         let failed = json!({ "Failed": { "why": "full" } });
         let node = json!({ "node": 1, "verdict": "suspect", "silent_ms": 700, "log": failed });
         let pinned = json!({ "Nodes": { "nodes": [node], "term": 3 } });
-        assert_decodes_as(&pinned, &LivenessReply::Nodes { nodes: vec![health], term: 3 });
-        assert_decodes_as(&json!({ "vms": [[3, 7]] }), &LeaseRequest { vms: vec![(VmId(3), Generation(7))] });
+        assert_decodes_as(&pinned, &AllNodesLivenessReply::Nodes { nodes: vec![health], term: 3 });
+        assert_decodes_as(&json!({ "vms": [[3, 7]] }), &GuestLeaseRequest { vms: vec![(VmId(3), Generation(7))] });
         assert_decodes_as(&json!({ "Granted": [3] }), &LeaseReply::Granted(vec![VmId(3)]));
         assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LeaseReply::NotNow { why: "no".into() });
-        assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LivenessReply::NotNow { why: "no".into() });
+        assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &AllNodesLivenessReply::NotNow { why: "no".into() });
         let pinned = json!({ "incarnation": 3, "log": failed });
         assert_decodes_as(&pinned, &HeartbeatRequest { incarnation: Incarnation(3), log });
     }

@@ -10,14 +10,14 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, NodeTlsIdentity, PeerRequestHandler, PeerRole, QuicEndpoint,
-    QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, NodeTlsIdentity, PeerMembershipRole, PeerRequestHandler,
+    QuicEndpoint, QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_state::{
-    Command, Outcome, Proposal,
+    ApplyOutcome, Command, Proposal,
     id::{ClusterId, Incarnation, NodeId, OpId},
-    node::HostInfo,
+    node::HostCapabilities,
 };
 use pollux_wire::rpc_error_codes;
 use tempfile::TempDir;
@@ -26,9 +26,9 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// A daemon's service for calls of the consensus class.
 #[derive(Default)]
-struct ConsensusService(OnceLock<Consensus>);
+struct TestRaftRpcService(OnceLock<Consensus>);
 
-impl PeerRequestHandler for ConsensusService {
+impl PeerRequestHandler for TestRaftRpcService {
     fn allowed(&self, _method: u16) -> AllowedPeerRoles {
         AllowedPeerRoles::All
     }
@@ -62,7 +62,7 @@ impl PeerRequestHandler for ConsensusService {
 }
 
 /// Binds a node's previous address, which a task of its last incarnation may still hold briefly.
-async fn bind(address: SocketAddr, identity: NodeTlsIdentity, service: &Arc<ConsensusService>) -> QuicEndpoint {
+async fn bind(address: SocketAddr, identity: NodeTlsIdentity, service: &Arc<TestRaftRpcService>) -> QuicEndpoint {
     let until = tokio::time::Instant::now() + LONG;
     loop {
         match QuicEndpoint::bind(QuicEndpointOptions::new(address, identity.clone()), service.clone()) {
@@ -80,7 +80,7 @@ struct QuicRaftTestNode {
 
 impl QuicRaftTestNode {
     async fn start(identity: NodeTlsIdentity, address: SocketAddr, directory: PathBuf) -> Self {
-        let service = Arc::new(ConsensusService::default());
+        let service = Arc::new(TestRaftRpcService::default());
         let node = identity.node();
         let endpoint = bind(address, identity, &service).await;
         let config = ConsensusConfig::new(node, RaftStoreLocation::Dir { path: directory, known: None });
@@ -107,7 +107,7 @@ struct QuicRaftTestCluster {
 impl QuicRaftTestCluster {
     async fn bootstrapped() -> Self {
         let authority = ClusterCa::create(ClusterId([7; 16])).unwrap();
-        let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), PeerRole::Member).unwrap();
+        let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), PeerMembershipRole::Member).unwrap();
         let identities = (1..=3).map(identity).collect();
         let directory = TempDir::new().unwrap();
         let mut cluster = Self { directory, identities, addresses: Vec::new(), nodes: Vec::new(), proposals: 0 };
@@ -122,15 +122,16 @@ impl QuicRaftTestCluster {
         let found = Command::Found { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address, key: [1; 32] };
         let found = cluster.proposal(1, found);
         let applied = cluster.node(1).bootstrap(found, LONG).await.unwrap();
-        assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
+        assert_eq!(applied.outcome, ApplyOutcome::Joined(NodeId(1)));
         for id in 2..=3_u8 {
             let (secret_hash, name, address) = ([id; 32], format!("n{id}"), cluster.addresses[usize::from(id) - 1]);
             let add = Command::AddToken { secret_hash, node_name: name.clone(), expires: 1 << 40, witness: false };
             cluster.propose(1, add).await;
             let join = Command::Join { secret_hash, name, address, key: [id; 32] };
-            assert_eq!(cluster.propose(1, join).await, Outcome::Joined(NodeId(u64::from(id))));
-            let start = Command::StartIncarnation { after: Incarnation(0), address, facts: HostInfo::default() };
-            assert_eq!(cluster.propose(usize::from(id), start).await, Outcome::Incarnation(Incarnation(1)));
+            assert_eq!(cluster.propose(1, join).await, ApplyOutcome::Joined(NodeId(u64::from(id))));
+            let start =
+                Command::StartIncarnation { after: Incarnation(0), address, facts: HostCapabilities::default() };
+            assert_eq!(cluster.propose(usize::from(id), start).await, ApplyOutcome::Incarnation(Incarnation(1)));
         }
         cluster.wait_until_all_vote().await;
         cluster
@@ -158,7 +159,7 @@ impl QuicRaftTestCluster {
         Proposal { user: None, id: OpId(self.proposals.to_be_bytes()), by: NodeId(by), at: 1, command }
     }
 
-    async fn propose(&mut self, by: usize, command: Command) -> Outcome {
+    async fn propose(&mut self, by: usize, command: Command) -> ApplyOutcome {
         let proposal = self.proposal(by as u64, command);
         self.node(by).propose(proposal, LONG).await.unwrap().outcome
     }
@@ -166,7 +167,7 @@ impl QuicRaftTestCluster {
     async fn add_token(&mut self, by: usize, number: u8) {
         let (secret_hash, node_name) = ([number; 32], format!("x{number}"));
         let add = Command::AddToken { secret_hash, node_name, expires: 1 << 40, witness: false };
-        assert_eq!(self.propose(by, add).await, Outcome::Done);
+        assert_eq!(self.propose(by, add).await, ApplyOutcome::Done);
     }
 
     /// Membership is not in the state, so this polls each node's status.

@@ -50,10 +50,10 @@ use crate::{
     UnixMs,
     access::AccessControl,
     chaos::ChaosState,
-    command::{AppliedEntry, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
+    command::{AppliedEntry, ApplyOutcome, Command, Proposal, Refusal, VmCommand, VolumeCommand},
     event::ClusterEvent,
     failover_history::FailoverHistory,
-    ha_settings::HaSettings,
+    ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
@@ -107,7 +107,7 @@ pub struct ClusterState {
     pub level: u32,
     /// Settings for HA restarts.
     #[serde(default)]
-    pub healing: HaSettings,
+    pub healing: HaRestartOverrides,
     /// Clusters that this one was recovered from. Pools may still carry their IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<PreRecoveryCluster>,
@@ -263,7 +263,7 @@ impl ClusterState {
         }
         let position = position.into();
         let outcome =
-            LogEntryApplier { state: self, rules, position, proposal }.execute().unwrap_or_else(Outcome::Refused);
+            LogEntryApplier { state: self, rules, position, proposal }.execute().unwrap_or_else(ApplyOutcome::Refused);
         let applied = AppliedEntry { index: position.index, outcome };
         self.record_outcome(proposal.id, applied.clone());
         applied
@@ -334,7 +334,7 @@ impl ClusterState {
     }
 }
 
-type ApplyResult = Result<Outcome, Refusal>;
+type ApplyResult = Result<ApplyOutcome, Refusal>;
 
 /// The context for applying one log entry.
 pub(crate) struct LogEntryApplier<'a> {

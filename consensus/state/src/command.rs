@@ -21,9 +21,9 @@ pub use crate::refusal::{JoinTokenRefusal, Refusal};
 
 use crate::{
     UnixMs,
-    ha_settings::HaSettings,
+    ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    node::{DrainSpec, HostInfo},
+    node::{DrainSpec, HostCapabilities},
     outage_event_dedup::NodeOrQuorumChange,
     vm::{DesiredVmState, VmSpec},
 };
@@ -62,7 +62,7 @@ pub enum Command {
     /// Users.
     #[serde(skip)]
     Access(AccessCommand),
-    /// The first entry of a cluster's log. Outcome: [`Outcome::Joined`] with the first node.
+    /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
     Found {
         /// The cluster's identity.
         cluster: ClusterId,
@@ -85,7 +85,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         witness: bool,
     },
-    /// A node presents its token. Outcome: [`Outcome::Joined`].
+    /// A node presents its token. Outcome: [`ApplyOutcome::Joined`].
     Join {
         /// SHA-256 of the secret it showed.
         secret_hash: [u8; 32],
@@ -96,7 +96,7 @@ pub enum Command {
         /// SHA-256 of its public key.
         key: [u8; 32],
     },
-    /// `by`'s daemon started. Outcome: [`Outcome::Incarnation`]. From here on every earlier incarnation of `by` is
+    /// `by`'s daemon started. Outcome: [`ApplyOutcome::Incarnation`]. From here on every earlier incarnation of `by` is
     /// dead.
     StartIncarnation {
         /// The previous incarnation that the daemon read. With it, a late proposal of a dead process cannot end the
@@ -105,9 +105,9 @@ pub enum Command {
         /// The address at which it listens now.
         address: SocketAddr,
         /// The host info that it detected.
-        facts: HostInfo,
+        facts: HostCapabilities,
     },
-    /// A new VM, stopped or to be started, on `home`. Outcome: [`Outcome::Created`].
+    /// A new VM, stopped or to be started, on `home`. Outcome: [`ApplyOutcome::Created`].
     CreateVm {
         /// The specification.
         spec: VmSpec,
@@ -141,7 +141,7 @@ pub enum Command {
         /// Without this, such a VM blocks the removal.
         lost: bool,
     },
-    /// A directory of `by`, which has checked it, becomes a pool. Outcome: [`Outcome::PoolAdded`].
+    /// A directory of `by`, which has checked it, becomes a pool. Outcome: [`ApplyOutcome::PoolAdded`].
     AddPool {
         /// Its name, unique on `by`.
         name: String,
@@ -160,7 +160,7 @@ pub enum Command {
         /// The pool.
         pool: PoolId,
     },
-    /// A new volume with a replica in each of `pools`, all of them in sync. Outcome: [`Outcome::VolumeCreated`].
+    /// A new volume with a replica in each of `pools`, all of them in sync. Outcome: [`ApplyOutcome::VolumeCreated`].
     CreateVolume {
         /// Its name, unique in the cluster.
         name: String,
@@ -188,7 +188,7 @@ pub enum Command {
     /// A user pauses, forces or resumes automatic restarts on other nodes.
     SetHealing {
         /// The new settings.
-        healing: HaSettings,
+        healing: HaRestartOverrides,
     },
     /// Replace the labels of a node.
     LabelNode {
@@ -223,7 +223,7 @@ pub struct VolumeRollback {
 
 /// The outcome of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum ApplyOutcome {
     /// The change was made.
     Done,
     /// `Found`, `Join`: the node's id.
@@ -339,7 +339,7 @@ impl From<ChaosCommand> for Command {
     }
 }
 
-impl Outcome {
+impl ApplyOutcome {
     /// The outcome, with a refusal turned into an error.
     ///
     /// # Errors
@@ -355,5 +355,5 @@ pub struct AppliedEntry {
     /// Index in the log.
     pub index: u64,
     /// The outcome.
-    pub outcome: Outcome,
+    pub outcome: ApplyOutcome,
 }

@@ -1,7 +1,7 @@
 //! The level of the cluster: the kinds of entries and messages that all of its nodes understand.
 //!
 //! Hosts are upgraded one after the other, so nodes of two successive releases form one cluster. With each incarnation
-//! a daemon reports the highest level that it understands ([`HostInfo::level`](crate::node::HostInfo::level)). The cluster's
+//! a daemon reports the highest level that it understands ([`HostCapabilities::level`](crate::node::HostCapabilities::level)). The cluster's
 //! level is the lowest of those, and rises with the entry after which all nodes understand more. It never falls: a
 //! daemon that is too old for it is refused when it starts. New features wait for their level; until they are used they
 //! have their default, which older versions skip ([`pollux_wire::cbor_record`]).

@@ -11,7 +11,7 @@ pub const STORM_DIVISOR: usize = 3;
 /// User overrides for HA restarts. Both expire, by the clock of the node that set them: a cluster paused for an hour
 /// must not stay paused forever.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HaSettings {
+pub struct HaRestartOverrides {
     /// Nothing is restarted until then.
     #[serde(default)]
     pub paused_until: UnixMs,
@@ -34,7 +34,7 @@ pub enum HaSuspension {
     },
 }
 
-impl HaSettings {
+impl HaRestartOverrides {
     /// The reason why restarts are suspended at `now`, if any, given the numbers of unresponsive nodes and of nodes
     /// that ever started.
     #[must_use]
@@ -53,12 +53,12 @@ mod tests {
 
     #[test]
     fn storm_needs_several_hosts_and_over_a_third() {
-        let usual = HaSettings::default();
+        let usual = HaRestartOverrides::default();
         assert_eq!(usual.suspension(10, 1, 3), None);
         assert_eq!(usual.suspension(10, 1, 2), None, "one host of any number may die");
         assert_eq!(usual.suspension(10, 2, 6), None);
         assert_eq!(usual.suspension(10, 2, 5), Some(HaSuspension::Storm { unresponsive: 2, total: 5 }));
-        let overridden = HaSettings { despite_storm_until: 20, ..usual };
+        let overridden = HaRestartOverrides { despite_storm_until: 20, ..usual };
         assert_eq!(overridden.suspension(10, 2, 5), None, "an operator has overridden it");
         assert_eq!(
             overridden.suspension(20, 2, 5),
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn ha_pause_expires_automatically() {
-        let paused = HaSettings { paused_until: 20, ..HaSettings::default() };
+        let paused = HaRestartOverrides { paused_until: 20, ..HaRestartOverrides::default() };
         assert_eq!((paused.suspension(19, 1, 3), paused.suspension(20, 1, 3)), (Some(HaSuspension::Paused(20)), None));
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 
 /// The port number of each device, below [`DISKS_MAX`] or [`NICS_MAX`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HotplugPorts {
+pub struct HotplugPortAssignments {
     /// The port of each disk that the guest sees.
     pub disks: BTreeMap<VolumeId, u8>,
     /// The port of each NIC.

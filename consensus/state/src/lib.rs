@@ -64,7 +64,7 @@ pub use apply::{
     quorum_recovery::QuorumRecovery,
 };
 pub use command::{
-    AccessCommand, AppliedEntry, ChaosCommand, Command, JoinTokenRefusal, Outcome, Proposal, Refusal, VmCommand,
+    AccessCommand, AppliedEntry, ApplyOutcome, ChaosCommand, Command, JoinTokenRefusal, Proposal, Refusal, VmCommand,
     VolumeCommand,
 };
 pub use pollux_wire::{frozen_reason_texts, id};

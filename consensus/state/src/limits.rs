@@ -117,7 +117,7 @@ pub const TEXT_MAX: usize = 512;
 pub const HOST_INFO_MAX: usize = 256;
 /// Bridges a node reports. Further ones are left out.
 pub const BRIDGES_MAX: usize = 256;
-/// Entries in [`crate::node::HostInfo::extra`]. Further ones are dropped.
+/// Entries in [`crate::node::HostCapabilities::extra`]. Further ones are dropped.
 pub const EXTRA_HOST_INFO_MAX: usize = 16;
 
 /// Users of a cluster.

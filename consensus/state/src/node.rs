@@ -29,7 +29,7 @@ pub struct Node {
     /// The current incarnation of its daemon; 0 until its first start.
     pub incarnation: Incarnation,
     /// Host info that its daemon detected at startup.
-    pub facts: HostInfo,
+    pub facts: HostCapabilities,
     /// The time at which it joined.
     pub joined: UnixMs,
     /// True if it holds the cluster's CA key, so that it can admit others.
@@ -86,7 +86,7 @@ pub struct RemovedNode {
 
 /// Capabilities of a host, as its daemon found them when it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostInfo {
+pub struct HostCapabilities {
     /// `pollux` version.
     pub version: String,
     /// `uname -r`.
@@ -155,7 +155,7 @@ impl HostTscInfo {
     }
 }
 
-impl HostInfo {
+impl HostCapabilities {
     /// Records whether the host holds the cluster's CA key.
     #[must_use]
     pub fn with_ca_key(mut self, held: bool) -> Self {

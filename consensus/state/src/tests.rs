@@ -29,10 +29,10 @@ mod quorum_recovery;
 mod reconfigure;
 mod replicas;
 mod scheduler;
-mod storage_migrations;
 mod takeover_disk_rewinds;
 mod vm_request_validation;
 mod volume_holds;
+mod volume_moves;
 mod volume_snapshots;
 mod witnesses;
 
@@ -47,14 +47,14 @@ use alloc::{
 
 use self::fixture::*;
 use crate::{
-    AccessCommand, ApplySafetyChecks, ChaosCommand, ClusterState, Command, LogEntryPosition, Outcome, Proposal,
+    AccessCommand, ApplyOutcome, ApplySafetyChecks, ChaosCommand, ClusterState, Command, LogEntryPosition, Proposal,
     Refusal, VmCommand, VolumeCommand,
     access::AccessRole,
     chaos::FaultKind,
     command::{ReplicaDigestComparison, VolumeRollback},
     feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
-    node::{DrainSpec, HostInfo},
+    node::{DrainSpec, HostCapabilities},
     operation::{OperationResult, VolumeMigratingWithVm},
     vm::{
         AffinityRules, AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Nic,

@@ -13,7 +13,7 @@ use crate::{
 /// An invalid VLAN ID or trunk. The texts reach the replicated state in refusals, so they must not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum VlanError {
+pub enum VlanValidationError {
     #[error("{0:?} is no VLAN; give {min} to {max}", min = VLANS.start(), max = VLANS.end())]
     Invalid(String),
     #[error("{0} is no VLAN; give {min} to {max}", min = VLANS.start(), max = VLANS.end())]
@@ -43,15 +43,15 @@ impl VlanTrunk {
     }
 
     /// Checks one that was not parsed from text.
-    pub(crate) fn check(&self) -> Result<(), VlanError> {
+    pub(crate) fn check(&self) -> Result<(), VlanValidationError> {
         if self.0.len() > TRUNK_RANGES_MAX {
-            return Err(VlanError::TooManyRanges(self.0.len()));
+            return Err(VlanValidationError::TooManyRanges(self.0.len()));
         }
         let mut before = 0;
         for &(first, last) in &self.0 {
             check(first).and(check(last))?;
             if first <= before || last < first {
-                return Err(VlanError::OutOfOrder(first, last));
+                return Err(VlanValidationError::OutOfOrder(first, last));
             }
             before = last;
         }
@@ -60,16 +60,16 @@ impl VlanTrunk {
 }
 
 impl FromStr for VlanTrunk {
-    type Err = VlanError;
+    type Err = VlanValidationError;
 
     /// Ranges may come in any order, and overlap.
-    fn from_str(text: &str) -> Result<Self, VlanError> {
+    fn from_str(text: &str) -> Result<Self, VlanValidationError> {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (first, last) = (parse(first)?, parse(last)?);
-            if last < first { Err(VlanError::EmptyRange(first, last)) } else { Ok((first, last)) }
+            if last < first { Err(VlanValidationError::EmptyRange(first, last)) } else { Ok((first, last)) }
         };
-        let mut ranges = text.split(',').map(range).collect::<Result<Vec<_>, VlanError>>()?;
+        let mut ranges = text.split(',').map(range).collect::<Result<Vec<_>, VlanValidationError>>()?;
         ranges.sort_unstable();
         ranges.dedup_by(|next, kept| {
             let joins = next.0 <= kept.1 + 1;
@@ -99,13 +99,13 @@ impl fmt::Display for VlanTrunk {
 ///
 /// # Errors
 /// The text is not a valid VLAN ID.
-pub fn parse(text: &str) -> Result<u16, VlanError> {
+pub fn parse(text: &str) -> Result<u16, VlanValidationError> {
     let number = text.parse().ok().filter(|number| VLANS.contains(number));
-    number.ok_or_else(|| VlanError::Invalid(clip(text, NAME_MAX)))
+    number.ok_or_else(|| VlanValidationError::Invalid(clip(text, NAME_MAX)))
 }
 
-pub(crate) fn check(number: u16) -> Result<(), VlanError> {
-    if VLANS.contains(&number) { Ok(()) } else { Err(VlanError::OutOfRange(number)) }
+pub(crate) fn check(number: u16) -> Result<(), VlanValidationError> {
+    if VLANS.contains(&number) { Ok(()) } else { Err(VlanValidationError::OutOfRange(number)) }
 }
 
 #[cfg(test)]

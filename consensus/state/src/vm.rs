@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     failure_detector::DOWN_AFTER_MS,
-    hotplug_ports::HotplugPorts,
+    hotplug_ports::HotplugPortAssignments,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
     smbios_uuid::SmbiosUuid,
@@ -51,7 +51,7 @@ pub struct VmSpec {
     /// Hotplug ports for its disks and NICs. `None`: they are on the root bus, as for all VMs created before there were
     /// ports; changing that renames the NICs in the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ports: Option<Box<HotplugPorts>>,
+    pub ports: Option<Box<HotplugPortAssignments>>,
     /// The UUID of its machine, from its first start on. `None` for VMs that run since before there were UUIDs: they get
     /// theirs at their next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,19 +188,19 @@ pub struct VmSpecChange {
     pub protection: Option<Protection>,
     /// Compare-and-set: the change is refused unless the VM still has these settings.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expect: Option<Box<CompareAndSetVmSettings>>,
+    pub expect: Option<Box<CasGuardedVmSettings>>,
 }
 
 /// The settings of a VM that compare-and-set covers. The log carries them rather than a hash, whose input would have
 /// to be encoded identically by every version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompareAndSetVmSettings {
+pub struct CasGuardedVmSettings {
     spec: VmSpec,
     placement: AffinityRules,
     protection: Protection,
 }
 
-impl From<&Vm> for CompareAndSetVmSettings {
+impl From<&Vm> for CasGuardedVmSettings {
     fn from(vm: &Vm) -> Self {
         // The first start assigns the UUID, which is not a user's change.
         let spec = VmSpec { uuid: None, ..vm.next.as_deref().unwrap_or(&vm.spec).clone() };
@@ -487,7 +487,7 @@ impl PairReplacementNode {
 /// A takeover, until the VM's owner has committed to a lease. The previous owner keeps its paused copy of the guest that
 /// long: the new one may be lost before the guest runs there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingTakeover {
+pub struct TakeoverAwaitingLease {
     /// The pair whose secondary took the VM over.
     pub op: OpId,
     /// The previous owner.
@@ -653,7 +653,7 @@ pub struct Vm {
     pub reboot: Option<PendingReboot>,
     /// The takeover in progress. Only while it runs; no pair or migration starts meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken: Option<PendingTakeover>,
+    pub taken: Option<TakeoverAwaitingLease>,
     /// The node that is to become its owner or its secondary. Only while a secondary protects it; a new owner stays here until it
     /// has said that the guest runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -2,7 +2,7 @@
 //!
 //! A volume has its own fencing token (docs/adr/0016). At each generation at most one daemon incarnation may write to
 //! it ([`ClusterState::writer`]): the owner of its VM or, while that is stopped or there is none, a node that works on
-//! the volume (a [`VolumeHold`]). The writer's reports about the in-sync set are checked against the generation and the
+//! the volume (a [`OfflineVolumeHold`]). The writer's reports about the in-sync set are checked against the generation and the
 //! set's version.
 //!
 //! Migrating a replica to another pool (an operation, [`StorageMigration`]):
@@ -61,7 +61,7 @@ pub struct Volume {
     /// The VM that uses it.
     pub user: Option<VmId>,
     /// The node that works on it while no VM runs with it.
-    pub holder: Option<VolumeHold>,
+    pub holder: Option<OfflineVolumeHold>,
     /// Its replicas by id, those outside the in-sync set included.
     pub replicas: BTreeMap<ReplicaId, Replica>,
     /// The in-sync set: the replicas that hold every acknowledged write. Never empty.
@@ -84,12 +84,12 @@ pub struct Volume {
     pub serial: Option<String>,
     /// Its last rollback to an epoch, together with other volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rewind: Option<ReplicaRewindToEpoch>,
+    pub rewind: Option<ReplicaRewindDecision>,
 }
 
 /// The decision to roll a replica back to the last epoch of its VM (safety rule 13).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaRewindToEpoch {
+pub struct ReplicaRewindDecision {
     /// The replica.
     pub replica: ReplicaId,
     /// The generation of its undo journal. Other journals are discarded.
@@ -133,7 +133,7 @@ pub struct Replica {
 
 /// A node's right to work on a volume while no VM runs with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeHold {
+pub struct OfflineVolumeHold {
     /// The incarnation that holds it.
     pub owner: Owner,
     /// The purpose.
@@ -191,12 +191,12 @@ pub struct StorageMigration {
     /// The new replica. The operation created it, and removes it on failure.
     pub to: ReplicaId,
     /// Present once the digests matched; `to` has been in the set ever since.
-    pub kept: Option<VerifiedReplicaCopy>,
+    pub kept: Option<VolumeMoveRetention>,
 }
 
 /// Both replicas of a storage migration are complete; the old one remains only for the retention time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifiedReplicaCopy {
+pub struct VolumeMoveRetention {
     /// The time at which the digests matched.
     pub since: UnixMs,
     /// The measurements of the copy.

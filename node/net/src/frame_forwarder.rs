@@ -17,8 +17,8 @@ use crate::{
     lockstep_output_hold::OutputHoldBuffer,
     multicast_query::{QUERIED_VLANS_MAX, queries},
     nic_port_task::{NicPortDrainResult, NicPortExitReason},
-    offload_header::{self, FRAME_BYTES_MAX, FrameSizeError, OFFLOAD_BYTES, ethernet, with_empty_header},
-    qemu_tap_wire::{self, QemuTapWire},
+    offload_header::{self, EthernetFrameSizeError, FRAME_BYTES_MAX, OFFLOAD_BYTES, ethernet, with_empty_header},
+    qemu_tap_wire::{self, NicPortQemuEndpoint},
     rarp_announce::{RarpAnnouncement, is_announcement},
     tap::{Tap, TapStatus},
 };
@@ -34,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
 /// Forwards one NIC's frames between its wire and its TAP.
 pub(crate) struct FrameForwarder {
-    pub(crate) wire: QemuTapWire,
+    pub(crate) wire: NicPortQemuEndpoint,
     pub(crate) tap: Arc<Tap>,
     /// The bridge blocked the TAP at the last check.
     blocked: bool,
@@ -63,7 +63,7 @@ struct PendingInboundFrame {
 }
 
 impl FrameForwarder {
-    pub(crate) fn new(wire: QemuTapWire, tap: Tap, stamp: Generation) -> Self {
+    pub(crate) fn new(wire: NicPortQemuEndpoint, tap: Tap, stamp: Generation) -> Self {
         Self {
             wire,
             tap: Arc::new(tap),
@@ -98,14 +98,14 @@ impl FrameForwarder {
 
     /// One turn in each direction.
     pub(crate) fn forward(&mut self) -> Result<(), NicPortExitReason> {
-        self.forward_outbound(FRAMES_PER_TURN, QemuTapWire::try_recv)?;
+        self.forward_outbound(FRAMES_PER_TURN, NicPortQemuEndpoint::try_recv)?;
         self.forward_inbound()
     }
 
     /// Reads the wire until nothing is left in it, whatever tokio believes about its readiness: the kernel decides.
     pub(crate) fn drain(&mut self) -> Result<NicPortDrainResult, NicPortExitReason> {
         let before = self.counters;
-        let complete = self.forward_outbound(DRAIN_FRAMES_MAX, QemuTapWire::recv_now)?;
+        let complete = self.forward_outbound(DRAIN_FRAMES_MAX, NicPortQemuEndpoint::recv_now)?;
         Ok(NicPortDrainResult { frames: self.counters.total_out() - before.total_out(), complete })
     }
 
@@ -231,7 +231,7 @@ impl FrameForwarder {
     fn forward_outbound(
         &mut self,
         limit: usize,
-        take: fn(&mut QemuTapWire) -> io::Result<Range<usize>>,
+        take: fn(&mut NicPortQemuEndpoint) -> io::Result<Range<usize>>,
     ) -> Result<bool, NicPortExitReason> {
         for _ in 0..limit {
             match take(&mut self.wire) {
@@ -250,8 +250,8 @@ impl FrameForwarder {
     fn emit(&mut self, range: Range<usize>) {
         let frame = self.wire.frame(range);
         match offload_header::check_size(frame, self.tap.frame_bytes_max()) {
-            Err(FrameSizeError::Short) => return self.counters.malformed_out += 1,
-            Err(FrameSizeError::Oversize) => return self.counters.oversize_out += 1,
+            Err(EthernetFrameSizeError::Short) => return self.counters.malformed_out += 1,
+            Err(EthernetFrameSizeError::Oversize) => return self.counters.oversize_out += 1,
             Ok(()) if self.tap.vlans().has_hidden_tag(offload_header::ethernet(frame)) => {
                 return self.counters.malformed_out += 1;
             }

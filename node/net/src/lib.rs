@@ -16,7 +16,7 @@
 //!
 //! Functions that query or change interfaces block. Tasks call them through [`rtnl_lock_offload::run`].
 //!
-//! This package must never depend on the log or on QEMU: it is given generations and a [`QemuTapWire`].
+//! This package must never depend on the log or on QEMU: it is given generations and a [`NicPortQemuEndpoint`].
 
 mod bridge_mtu;
 mod fence;
@@ -51,7 +51,7 @@ pub use nic_port_task::{
     RarpAnnounceError,
 };
 pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
-pub use qemu_tap_wire::{QemuTapWire, TapWireSetupError};
+pub use qemu_tap_wire::{NicPortQemuEndpoint, QemuTapWireSetupError};
 pub use tap::{Tap, TapCreateError, tap_name};
 pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans};
 pub use vlans::VlanConfig;

@@ -100,7 +100,7 @@ pub(crate) struct BridgeSettings {
 
 /// Changes of an interface; `None` leaves a setting as it is.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct NetInterfaceChange {
+pub(crate) struct NetInterfaceSettingsPatch {
     pub(crate) address: Option<[u8; 6]>,
     pub(crate) mtu: Option<u32>,
     pub(crate) bridge: Option<u32>,
@@ -208,7 +208,7 @@ pub(crate) fn detach(index: u32) -> io::Result<()> {
 }
 
 /// Changes interface `index`.
-pub(crate) fn set_link(index: u32, change: NetInterfaceChange) -> io::Result<()> {
+pub(crate) fn set_link(index: u32, change: NetInterfaceSettingsPatch) -> io::Result<()> {
     let flags = if change.up { LinkFlags::Up } else { LinkFlags::empty() };
     let mut message = LinkMessage::default();
     message.header = LinkHeader { index, flags, change_mask: flags, ..LinkHeader::default() };

@@ -30,10 +30,10 @@ use crate::{
     frame_counters::FrameCounters,
     frame_forwarder::FrameForwarder,
     gate::{FrameGateOpenError, FrameGateRefusal},
-    qemu_tap_wire::QemuTapWire,
+    qemu_tap_wire::NicPortQemuEndpoint,
     rtnl_lock_offload,
     tap::Tap,
-    tap_monitor::{TapCheck, TapMonitor},
+    tap_monitor::{TapHealthCheckResult, TapMonitor},
 };
 
 /// Commands that wait for the port's task. One actor sends them, nearly always one at a time.
@@ -133,7 +133,7 @@ impl NicPortTask {
     /// when it wakes: only tests omit it, to show why it is necessary.
     pub fn start(
         config: NicPortConfig,
-        wire: QemuTapWire,
+        wire: NicPortQemuEndpoint,
         tap: Tap,
         fence: Option<KernelNicFence>,
         tasks: &TaskTracker,
@@ -229,7 +229,7 @@ enum NicPortWakeup {
     /// There may be frames to move.
     Frames,
     /// The TAP has been checked.
-    Checked(Box<TapCheck>),
+    Checked(Box<TapHealthCheckResult>),
 }
 
 impl NicPortHandle {

@@ -30,7 +30,7 @@ const TAG_AT: usize = OFFLOAD_BYTES + 12;
 
 /// Why a NIC cannot carry a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FrameSizeError {
+pub(crate) enum EthernetFrameSizeError {
     /// It has no Ethernet header.
     Short,
     /// It or its segments are too large. QEMU forwards whatever a guest gives its NIC, up to 69,632 bytes.
@@ -48,10 +48,10 @@ pub(crate) fn ethernet(frame: &[u8]) -> &[u8] {
 }
 
 /// Checks a frame for a NIC that sends at most `largest` bytes per frame after segmentation.
-pub(crate) fn check_size(frame: &[u8], largest: usize) -> Result<(), FrameSizeError> {
+pub(crate) fn check_size(frame: &[u8], largest: usize) -> Result<(), EthernetFrameSizeError> {
     let bytes = ethernet(frame).len();
     if bytes < FRAME_BYTES_MIN {
-        return Err(FrameSizeError::Short);
+        return Err(EthernetFrameSizeError::Short);
     }
     let segment = |header| usize::from(u16_at(frame, CHECKSUMMED_AT)) + header + usize::from(u16_at(frame, SEGMENT_AT));
     let wire_bytes = match frame[SEGMENTS_AT] {
@@ -59,7 +59,7 @@ pub(crate) fn check_size(frame: &[u8], largest: usize) -> Result<(), FrameSizeEr
         UDP_SEGMENTS => segment(UDP_HEADER_BYTES),
         _ => segment(TCP_HEADER_BYTES_MIN),
     };
-    if wire_bytes <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(FrameSizeError::Oversize) }
+    if wire_bytes <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(EthernetFrameSizeError::Oversize) }
 }
 
 /// Reinserts the VLAN tag that the kernel stripped. `buffer` has space for a tag, then the frame; afterwards all of it
@@ -96,12 +96,12 @@ mod tests {
         let of = |header: Vec<u8>, bytes| check_size(&[header, vec![0; bytes]].concat(), 1_522);
         assert_eq!(
             [13, 14, 1_522, 1_523].map(|bytes| of(with_empty_header(&[]), bytes)),
-            [Err(FrameSizeError::Short), Ok(()), Ok(()), Err(FrameSizeError::Oversize)]
+            [Err(EthernetFrameSizeError::Short), Ok(()), Ok(()), Err(EthernetFrameSizeError::Oversize)]
         );
         assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX), Ok(()));
-        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(FrameSizeError::Oversize));
-        assert_eq!(of(segments(1_469, 34), 20_000), Err(FrameSizeError::Oversize));
-        assert_eq!(check_size(&[], 1_522), Err(FrameSizeError::Short));
+        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(EthernetFrameSizeError::Oversize));
+        assert_eq!(of(segments(1_469, 34), 20_000), Err(EthernetFrameSizeError::Oversize));
+        assert_eq!(check_size(&[], 1_522), Err(EthernetFrameSizeError::Short));
     }
 
     #[test]

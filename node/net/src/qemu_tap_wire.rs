@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    netlink::{self, NetInterfaceChange},
+    netlink::{self, NetInterfaceSettingsPatch},
     offload_header::{FRAME_BYTES_MAX, OFFLOAD_BYTES, TAG_BYTES, restore_vlan_tag},
     sys,
 };
@@ -34,7 +34,7 @@ const BUFFER_BYTES: usize = TAG_BYTES + OFFLOAD_BYTES + FRAME_BYTES_MAX + 1;
 
 /// The port's end of a wire.
 #[derive(Debug)]
-pub struct QemuTapWire {
+pub struct NicPortQemuEndpoint {
     socket: AsyncFd<File>,
     buffer: Box<[u8]>,
 }
@@ -42,12 +42,12 @@ pub struct QemuTapWire {
 /// There is no wire; nothing of it was left behind.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {step}, which needs root and a kernel with network namespaces, TAPs and packet sockets")]
-pub struct TapWireSetupError {
+pub struct QemuTapWireSetupError {
     step: &'static str,
     source: io::Error,
 }
 
-impl QemuTapWire {
+impl NicPortQemuEndpoint {
     /// Creates a wire, and also returns QEMU's end for `-netdev tap,fd=`. With `offloads` the NIC offers checksum and
     /// segmentation offload, and its state loads only into a NIC that does too.
     ///
@@ -56,7 +56,7 @@ impl QemuTapWire {
     ///
     /// # Panics
     /// Outside a tokio runtime with I/O.
-    pub async fn open(offloads: bool) -> Result<(Self, OwnedFd), TapWireSetupError> {
+    pub async fn open(offloads: bool) -> Result<(Self, OwnedFd), QemuTapWireSetupError> {
         let (result_tx, result_rx) = oneshot::channel();
         // A thread of its own, for it stays in that namespace until its end.
         let spawned =
@@ -135,23 +135,29 @@ fn receive(socket: &File, buffer: &mut [u8]) -> io::Result<std::ops::Range<usize
     Ok(0..end)
 }
 
-fn failed<E: Into<io::Error>>(step: &'static str) -> impl FnOnce(E) -> TapWireSetupError {
-    move |source| TapWireSetupError { step, source: source.into() }
+fn failed<E: Into<io::Error>>(step: &'static str) -> impl FnOnce(E) -> QemuTapWireSetupError {
+    move |source| QemuTapWireSetupError { step, source: source.into() }
 }
 
 /// Moves the calling thread to a new network namespace, and makes the socket and the TAP there.
-fn create(offloads: bool) -> Result<(OwnedFd, File), TapWireSetupError> {
+fn create(offloads: bool) -> Result<(OwnedFd, File), QemuTapWireSetupError> {
     sys::unshare_network().map_err(failed("create a network namespace for the wire"))?;
     // Keeps the host kernel from answering the guest. It may have no IPv6, or read-only settings.
     let _ = std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
     let tap = sys::create_tap(NAME, offloads).map_err(failed("create the wire's TAP"))?;
     let index = netlink::index_of(NAME).map_err(failed("find the wire's TAP"))?;
-    let _ = netlink::set_link(index, NetInterfaceChange { no_ipv6_address: true, ..NetInterfaceChange::default() });
+    let _ = netlink::set_link(
+        index,
+        NetInterfaceSettingsPatch { no_ipv6_address: true, ..NetInterfaceSettingsPatch::default() },
+    );
     if let Err(error) = netlink::remove_qdisc(index) {
         tracing::debug!(%error, "frames for a guest that does not keep up are dropped only after they were copied");
     }
-    netlink::set_link(index, NetInterfaceChange { mtu: Some(MTU), up: true, ..NetInterfaceChange::default() })
-        .map_err(failed("bring the wire's TAP up"))?;
+    netlink::set_link(
+        index,
+        NetInterfaceSettingsPatch { mtu: Some(MTU), up: true, ..NetInterfaceSettingsPatch::default() },
+    )
+    .map_err(failed("bring the wire's TAP up"))?;
 
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket =

@@ -13,7 +13,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
     bridge_mtu::{self, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
-    netlink::{self, NetInterfaceChange},
+    netlink::{self, NetInterfaceSettingsPatch},
     offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
     sys::{self, NAME_BYTES_MAX},
     vlans::VlanConfig,
@@ -155,12 +155,15 @@ impl Tap {
         let index = netlink::index_of(name).map_err(failed("finding the new interface"))?;
 
         // Before it is up, so that the host never sends on it. Not needed on a kernel without IPv6.
-        let no_ipv6 = NetInterfaceChange { no_ipv6_address: true, ..NetInterfaceChange::default() };
+        let no_ipv6 = NetInterfaceSettingsPatch { no_ipv6_address: true, ..NetInterfaceSettingsPatch::default() };
         if let Err(error) = netlink::set_link(index, no_ipv6) {
             tracing::debug!(tap = name, %error, "the TAP keeps its IPv6 settings");
         }
-        let identity =
-            NetInterfaceChange { address: Some(own_address(name)), mtu: Some(mtu), ..NetInterfaceChange::default() };
+        let identity = NetInterfaceSettingsPatch {
+            address: Some(own_address(name)),
+            mtu: Some(mtu),
+            ..NetInterfaceSettingsPatch::default()
+        };
         netlink::set_link(index, identity).map_err(|source| TapCreateError::BadMtu {
             name: name.to_owned(),
             mtu,
@@ -176,14 +179,17 @@ impl Tap {
     /// with VLANs of its own is down until it has them.
     fn attach(&self, bridge: u32) -> Result<(), TapCreateError> {
         let failed = |what| move |source| TapCreateError::Kernel { name: self.name.clone(), what, source };
-        let attach =
-            NetInterfaceChange { bridge: Some(bridge), up: self.vlans.is_empty(), ..NetInterfaceChange::default() };
+        let attach = NetInterfaceSettingsPatch {
+            bridge: Some(bridge),
+            up: self.vlans.is_empty(),
+            ..NetInterfaceSettingsPatch::default()
+        };
         if self.vlans.is_empty() {
             return netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"));
         }
         netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
         netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"))?;
-        let up = NetInterfaceChange { up: true, ..NetInterfaceChange::default() };
+        let up = NetInterfaceSettingsPatch { up: true, ..NetInterfaceSettingsPatch::default() };
         let set = netlink::set_vlan_entries(self.index, &self.vlans.entries())
             .and_then(|()| netlink::set_link(self.index, up));
         if set.is_err() {

@@ -25,19 +25,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct TapMonitor {
     fence: Option<KernelNicFence>,
     due: Instant,
-    running: Option<Pin<Box<dyn Future<Output = TapCheck> + Send>>>,
+    running: Option<Pin<Box<dyn Future<Output = TapHealthCheckResult> + Send>>>,
     problem: watch::Sender<Option<String>>,
 }
 
 /// The result of one check.
-pub(crate) struct TapCheck {
+pub(crate) struct TapHealthCheckResult {
     attachment: Result<TapAttachmentStatus, TapRepairError>,
     /// The attempt to replace a TAP that is gone.
     replacement: Option<Result<Tap, TapRepairError>>,
     status: TapStatus,
 }
 
-impl TapCheck {
+impl TapHealthCheckResult {
     /// Blocks.
     fn run(tap: &Tap, is_gone: bool, fence: Option<&KernelNicFence>) -> Self {
         let guard = |tap: &Tap| fence.map_or(Ok(false), |fence| fence.ensure_first(tap.index()));
@@ -78,13 +78,13 @@ impl TapMonitor {
     }
 
     /// Waits for the result of the next check. Cancel safe.
-    pub(crate) async fn next_check(&mut self, pump: &FrameForwarder) -> TapCheck {
+    pub(crate) async fn next_check(&mut self, pump: &FrameForwarder) -> TapHealthCheckResult {
         if self.running.is_none() {
             sleep_until(self.due).await;
         }
         let running = self.running.get_or_insert_with(|| {
             let (tap, is_gone, fence) = (pump.tap.clone(), pump.tap_is_gone, self.fence.clone());
-            Box::pin(rtnl_lock_offload::run(move || TapCheck::run(&tap, is_gone, fence.as_ref())))
+            Box::pin(rtnl_lock_offload::run(move || TapHealthCheckResult::run(&tap, is_gone, fence.as_ref())))
         });
         let check = running.await;
         (self.running, self.due) = (None, Instant::now() + CHECK_INTERVAL);
@@ -97,12 +97,12 @@ impl TapMonitor {
     }
 
     /// Waits for a check that is under way, because it keeps the TAP open.
-    pub(crate) async fn finish(&mut self) -> Option<TapCheck> {
+    pub(crate) async fn finish(&mut self) -> Option<TapHealthCheckResult> {
         Some(self.running.take()?.await)
     }
 
     /// Applies the result of a check to the pump, and reports any trouble.
-    pub(crate) async fn apply(&mut self, check: TapCheck, pump: &mut FrameForwarder) {
+    pub(crate) async fn apply(&mut self, check: TapHealthCheckResult, pump: &mut FrameForwarder) {
         let tap = pump.tap.name().to_owned();
         pump.update(check.status);
         let problem = match Self::repair(check, pump).await {
@@ -123,7 +123,10 @@ impl TapMonitor {
         });
     }
 
-    async fn repair(check: TapCheck, pump: &mut FrameForwarder) -> Result<TapAttachmentStatus, TapRepairError> {
+    async fn repair(
+        check: TapHealthCheckResult,
+        pump: &mut FrameForwarder,
+    ) -> Result<TapAttachmentStatus, TapRepairError> {
         let Some(replacement) = check.replacement else { return check.attachment };
         pump.tap_is_gone = true;
         let unused = pump.replace_tap(Arc::new(replacement?));

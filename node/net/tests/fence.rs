@@ -128,7 +128,7 @@ fn sleeper() {
             Ok(_) => None,
             Err(_) => Some(KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap()),
         };
-        let FakeGuest { port, qemu, .. } = FakeGuest::with_tap(tap, fence.clone(), G1).await;
+        let NicPortWithFakeQemu { port, qemu, .. } = NicPortWithFakeQemu::with_tap(tap, fence.clone(), G1).await;
         port.open_gate(G1).await.unwrap();
         let mut requests = 1;
         port.stamp_request(requests);
@@ -213,7 +213,7 @@ fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let (tap, fence) = fenced_tap(Duration::from_secs(3600)).await;
-        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
+        let guest = NicPortWithFakeQemu::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.reset_fence(FENCE_PERIOD);
 
@@ -261,7 +261,7 @@ fn a_fence_moves_back_in_front_of_another_bpf_program() {
         tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap();
         assert_eq!((other.dropped(), fence.dropped()), (1, 0));
 
-        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
+        let guest = NicPortWithFakeQemu::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
         wait_until("the fence is first again", || {
             guest.send(2);
@@ -276,7 +276,7 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let (tap, fence) = fenced_tap(TIMEOUT).await;
-        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
+        let guest = NicPortWithFakeQemu::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         guest.send_raw(&stream(PEER, GUEST, &[], 65_000));

@@ -15,7 +15,7 @@ const HELD: u64 = 70;
 fn frames_leave_only_under_the_committed_generation() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G2).await;
+        let guest = NicPortWithFakeQemu::start(G2).await;
 
         guest.send(1); // closed
         wait_until("the first frame was refused", || guest.port.counters().refused_closed == 1).await;
@@ -37,7 +37,7 @@ fn frames_leave_only_under_the_committed_generation() {
 #[test]
 fn a_gate_never_reopens_below_what_it_has_seen() {
     in_namespace(|| async {
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         guest.port.fence(G2).await;
 
@@ -50,7 +50,7 @@ fn a_gate_never_reopens_below_what_it_has_seen() {
 fn lockstep_frames_wait_for_their_epoch() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.hold(2, 1).await.unwrap();
         let mut held = guest.port.held();
 
@@ -79,7 +79,7 @@ fn lockstep_frames_wait_for_their_epoch() {
 #[test]
 fn after_the_gate_has_closed_nothing_leaves() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         let (mut qemu, (floods, ends)) = (guest.qemu, std::sync::mpsc::sync_channel::<()>(1));
         let flood = std::thread::spawn(move || {
             while ends.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
@@ -110,7 +110,7 @@ fn after_the_gate_has_closed_nothing_leaves() {
 #[test]
 fn drain_processes_all_earlier_frames() {
     in_namespace(|| async {
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         for number in 0..100 {
             guest.send(number);
         }
@@ -128,7 +128,7 @@ fn drain_processes_all_earlier_frames() {
 fn earlier_frames_keep_the_old_generation() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         guest.port.open_gate(G3).await.unwrap();
 
         guest.send(1);
@@ -145,7 +145,7 @@ fn earlier_frames_keep_the_old_generation() {
 fn oversize_frame_is_counted_and_dropped() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         for bytes in [69_632, FRAME_BYTES_MAX, MTU as usize + 23] {
             guest.send_sized(1, bytes);
@@ -164,7 +164,7 @@ const TAG: [u8; 4] = [0x81, 0, 0, 42];
 fn vlan_tags_pass_both_ways() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         let tagged =
             |to: MacAddr, from: MacAddr, tags: &[u8]| [&to.0, &from.0, tags, &frame(to, from, 1, 1514)[12..]].concat();
 
@@ -181,8 +181,8 @@ fn vlan_tags_pass_both_ways() {
 #[test]
 fn large_frame_is_segmented_only_where_needed() {
     in_namespace(|| async {
-        let other = FakeGuest::with_tap(Tap::open("px2n0", BRIDGE, MTU).unwrap(), None, G1).await;
-        let guest = FakeGuest::start(G1).await;
+        let other = NicPortWithFakeQemu::with_tap(Tap::open("px2n0", BRIDGE, MTU).unwrap(), None, G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         for port in [&guest.port, &other.port] {
             port.open_gate(G1).await.unwrap();
         }
@@ -210,7 +210,7 @@ fn large_frame_is_segmented_only_where_needed() {
 fn the_host_has_no_interface_for_a_wire() {
     in_namespace(|| async {
         let before = interfaces();
-        let _wire = pollux_net::QemuTapWire::open(true).await.unwrap();
+        let _wire = pollux_net::NicPortQemuEndpoint::open(true).await.unwrap();
         assert_eq!(interfaces(), before);
     });
 }
@@ -218,7 +218,7 @@ fn the_host_has_no_interface_for_a_wire() {
 #[test]
 fn wire_overflow_drops_are_counted() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         // The port's task does not run meanwhile.
         (0..20_000).for_each(|number| guest.send_sized(number, 1_000));
 
@@ -231,7 +231,7 @@ fn wire_overflow_drops_are_counted() {
 fn an_announcement_teaches_the_bridge_where_the_guest_is() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
 
         assert!(matches!(guest.port.announce(GUEST).await, Err(RarpAnnounceError::Refused(_))));
         assert_eq!(learnt_port(GUEST), None, "a closed gate announces nothing");
@@ -252,7 +252,7 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
 fn an_announcement_in_lockstep_waits_for_its_epoch() {
     in_namespace(|| async {
         let _peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.hold(1, 1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
@@ -274,7 +274,7 @@ fn announcement_repeats_once_port_forwards() {
         ip(&["link", "set", BRIDGE, "type", "bridge", "forward_delay", "200", "stp_state", "1"]);
         let uplink = pollux_net::check_uplink(BRIDGE, &pollux_net::VlanConfig::default()).unwrap();
         assert_eq!(uplink.forward_delay_ms, 4_000);
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         guest.port.announce(GUEST).await.unwrap();
 
@@ -294,7 +294,7 @@ fn announcement_repeats_once_port_forwards() {
 #[test]
 fn announcement_triggers_multicast_queries() {
     in_namespace(|| async {
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
 
         let (igmp, mld) = (guest.recv().await, guest.recv().await);
@@ -308,7 +308,7 @@ fn announcement_triggers_multicast_queries() {
 fn qemu_announcement_is_not_guest_traffic() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
         let announcement = peer.recv().await;
 
@@ -326,7 +326,7 @@ fn qemu_announcement_is_not_guest_traffic() {
 fn announcement_stops_when_gate_closes() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
 
         guest.port.close_gate().await;
@@ -347,7 +347,7 @@ fn announcement_stops_when_gate_closes() {
 fn inbound_frames_need_an_open_gate() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
 
         peer.send(1, 60).await;
         wait_until("the first frame was dropped", || guest.port.counters().dropped_in_closed == 1).await;
@@ -365,7 +365,7 @@ fn inbound_frames_need_an_open_gate() {
 fn a_guest_that_does_not_read_loses_only_what_was_sent_to_it() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         let mut sent = 0;
         while guest.port.counters().dropped_in_full == 0 {
@@ -405,7 +405,7 @@ fn jumbo_frames_pass_with_large_mtu() {
     in_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
         let peer = BridgePeer::join_with(9_000);
-        let guest = FakeGuest::start_with(G1, 9_000).await;
+        let guest = NicPortWithFakeQemu::start_with(G1, 9_000).await;
         guest.port.open_gate(G1).await.unwrap();
 
         for number in 1..=100 {
@@ -429,7 +429,7 @@ fn jumbo_frame_is_dropped_at_default_mtu() {
     in_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
         let peer = BridgePeer::join_with(9_000);
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         peer.send(1, LARGE).await;
         peer.send(2, 60).await;
@@ -441,7 +441,7 @@ fn jumbo_frame_is_dropped_at_default_mtu() {
 #[test]
 fn a_port_ends_with_its_qemu() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
 
         drop(guest.qemu);
 
@@ -454,7 +454,7 @@ fn a_port_ends_with_its_qemu() {
 #[test]
 fn a_port_ends_with_its_handle() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         assert!(has_interface(&guest.tap));
 
         drop(guest.port);
@@ -469,7 +469,7 @@ fn a_port_ends_with_its_handle() {
 fn deleted_tap_is_recreated() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         ip(&["link", "delete", &guest.tap]);
         guest.send(1);
@@ -486,7 +486,7 @@ fn deleted_tap_is_recreated() {
 #[test]
 fn deleted_bridge_is_reported_and_rejoined() {
     in_namespace(|| async {
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         for interface in [BRIDGE, &guest.tap.clone()] {
             ip(&["link", "set", interface, "down"]);
@@ -513,7 +513,7 @@ fn deleted_bridge_is_reported_and_rejoined() {
 fn an_interface_that_is_down_loses_frames_and_nothing_else() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         ip(&["link", "set", &guest.tap, "down"]);
         guest.send(1);
@@ -530,7 +530,7 @@ fn an_interface_that_is_down_loses_frames_and_nothing_else() {
 fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         let lock = std::sync::Arc::new(tokio::sync::Mutex::new(()));
         let (held, mut waiters) = (lock.lock().await, tokio::task::JoinSet::new());
         for lock in std::iter::repeat_n(lock.clone(), rtnl_lock_offload::THREADS_MAX) {

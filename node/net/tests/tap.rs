@@ -134,7 +134,7 @@ fn default_mtu_is_not_checked() {
 fn host_sends_nothing_to_the_guest() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start_open().await;
+        let guest = NicPortWithFakeQemu::start_open().await;
 
         // The kernel's own IPv6 traffic would come within its first second on an interface.
         tokio::time::sleep(Duration::from_millis(1200)).await;

@@ -10,7 +10,7 @@ fn uplink_problem() -> Option<UplinkProblem> {
 #[test]
 fn bridge_needs_a_connected_uplink() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
+        let guest = NicPortWithFakeQemu::start(G1).await;
         assert_eq!(uplink_problem(), Some(UplinkProblem::NoPort { bridge: BRIDGE.into() }));
 
         ip(&["link", "add", "uplink", "type", "veth", "peer", "name", "switch"]);

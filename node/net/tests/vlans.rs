@@ -186,11 +186,11 @@ fn access(vlan: u16) -> VlanConfig {
 }
 
 /// A filtering bridge. The peer has the default VLAN untagged, and 10 to 30 tagged.
-async fn network(vlans: VlanConfig) -> (BridgePeer, FakeGuest) {
+async fn network(vlans: VlanConfig) -> (BridgePeer, NicPortWithFakeQemu) {
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "1"]);
     let peer = BridgePeer::join();
     run("bridge", &["vlan", "add", "dev", "world", "vid", "10-30"]);
-    let guest = FakeGuest::with_tap(Tap::open_with_vlans(NIC, BRIDGE, MTU, vlans).unwrap(), None, G1).await;
+    let guest = NicPortWithFakeQemu::with_tap(Tap::open_with_vlans(NIC, BRIDGE, MTU, vlans).unwrap(), None, G1).await;
     guest.port.open_gate(G1).await.unwrap();
     (peer, guest)
 }

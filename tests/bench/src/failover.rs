@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_chaos::cluster::cli_json::Failover;
+use pollux_chaos::cluster_status::cli_json::Failover;
 
 use crate::{
     lockstep::LockstepBenchVm,

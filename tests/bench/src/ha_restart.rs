@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_chaos::cluster::cli_json::Failover;
+use pollux_chaos::cluster_status::cli_json::Failover;
 
 use crate::{
     lockstep::LockstepBenchVm,

@@ -17,7 +17,7 @@ pub(crate) use self::stats::{rows, table, verdicts};
 pub(crate) use self::{guest::LockstepBenchVm, host_usage_meter::epoch_stat, load::GuestLoad};
 use self::{
     host_usage_meter::HostCounters,
-    stats::{LockstepComparison, LockstepSample},
+    stats::{LockstepBenchSample, LockstepOverheadMetric},
 };
 use crate::testbed::BenchTestbed;
 
@@ -43,7 +43,7 @@ pub(crate) struct LockstepBenchOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepBenchOptions) -> Result<Vec<LockstepComparison>> {
+pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepBenchOptions) -> Result<Vec<LockstepOverheadMetric>> {
     let vm = LockstepBenchVm::start(testbed)?;
     let seconds = Duration::from_secs(options.seconds);
     let cases = if options.cases.is_empty() { GuestLoad::value_variants() } else { &options.cases };
@@ -68,7 +68,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepBenchOptions) -> Res
 }
 
 /// Takes one measurement from the clients' side.
-fn measure(testbed: &BenchTestbed, time: Duration) -> Result<LockstepSample> {
+fn measure(testbed: &BenchTestbed, time: Duration) -> Result<LockstepBenchSample> {
     let meter = HostCounters::read(testbed)?;
     let mut latencies = request_latencies(testbed, time)?;
     let pause_ms = host_usage_meter::epoch_stat(testbed, "pause_us_p50")?.map(|us| us / 1e3);
@@ -86,7 +86,7 @@ fn measure(testbed: &BenchTestbed, time: Duration) -> Result<LockstepSample> {
     ensure!(ran.code == 0, "the guest could not compute: {ran:?}");
     let (compute, usage) = (started.elapsed(), meter.since(testbed)?);
     let per_s = answered as f64 / time.as_secs_f64();
-    Ok(LockstepSample { p50: at(50), p99: at(99), pause_ms, per_s, compute, usage })
+    Ok(LockstepBenchSample { p50: at(50), p99: at(99), pause_ms, per_s, compute, usage })
 }
 
 /// Sends requests back to back and returns their latencies.

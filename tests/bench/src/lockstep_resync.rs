@@ -51,7 +51,7 @@ enum NodeLossKind {
 
 /// The times of one kind of loss, in milliseconds.
 #[derive(Debug, Serialize)]
-pub(crate) struct LockstepResyncStat {
+pub(crate) struct LockstepResyncBenchTimes {
     case: NodeLossKind,
     #[serde(flatten)]
     ms: MedianAndRange,
@@ -59,7 +59,10 @@ pub(crate) struct LockstepResyncStat {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepResyncBenchOptions) -> Result<Vec<LockstepResyncStat>> {
+pub(crate) fn run(
+    testbed: &BenchTestbed,
+    options: &LockstepResyncBenchOptions,
+) -> Result<Vec<LockstepResyncBenchTimes>> {
     let _vm = LockstepBenchVm::with_memory(testbed, options.memory)?;
     let mut guest = testbed.connect(TIMEOUT)?;
     for request in [format!("FILL {} random", options.filled), format!("DIRTY {} {}", options.filled, options.rate)] {
@@ -75,7 +78,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepResyncBenchOptions) 
     for case in cases.filter(|case| options.cases.is_empty() || options.cases.contains(case)) {
         let times = (0..options.runs).map(|_| measure_loss(testbed, case)).collect::<Result<Vec<_>>>()?;
         let ms = MedianAndRange::from_samples(times).context("nothing was measured")?;
-        stats.push(LockstepResyncStat { case, ms, first_copy });
+        stats.push(LockstepResyncBenchTimes { case, ms, first_copy });
     }
     ensure!(guest.request("INC").is_ok(), "the connection with the guest was lost");
     Ok(stats)
@@ -124,8 +127,8 @@ fn pair(testbed: &BenchTestbed) -> Result<Option<(String, String)>> {
 }
 
 /// One line per case.
-pub(crate) fn table(stats: &[LockstepResyncStat]) -> String {
-    let line = |LockstepResyncStat { case, ms, first_copy }: &LockstepResyncStat| {
+pub(crate) fn table(stats: &[LockstepResyncBenchTimes]) -> String {
+    let line = |LockstepResyncBenchTimes { case, ms, first_copy }: &LockstepResyncBenchTimes| {
         let (case, median, range, ratio) = (format!("{case:?}"), ms.median, ms.range(0), ms.median / first_copy);
         format!("{case:13} {median:7.0} ms ({range}), {ratio:.2} x its initial sync of {first_copy:.0} ms")
     };

@@ -5,10 +5,12 @@
 //! The benchmark runs on a thread, while the main thread waits for it or a signal and then cleans up. A separate
 //! process cleans up if this one is killed ([`pollux_chaos::lab::teardown_watchdog`]).
 
+mod compared_migrators;
 mod comparison;
-mod cpu_load;
+mod cpu_load_generator;
 mod daemon_footprint;
 mod disk_server;
+mod display_device_overhead;
 mod failover;
 mod ha_restart;
 mod lockstep;
@@ -17,12 +19,10 @@ mod migrate;
 mod migration_case;
 mod migration_report;
 mod migration_stats;
-mod migrator;
 mod outage_phases;
 mod probe_process;
 mod qemu_checkpoint_cost;
 mod restart_daemon;
-mod screen_overhead;
 mod snapshot;
 mod spurious_failover;
 mod storage_move;
@@ -58,7 +58,7 @@ enum BenchSubcommand {
     /// Measures client requests to the same guest with and without lockstep.
     Lockstep(lockstep::LockstepBenchOptions),
     /// Migrates and protects the same guest with and without a screen.
-    Screen(screen_overhead::ScreenBenchOptions),
+    Screen(display_device_overhead::ScreenBenchOptions),
     /// Takes snapshots of a fragmented volume under a guest that writes.
     Snapshot(snapshot::SnapshotBenchOptions),
     /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
@@ -141,7 +141,7 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
             BenchReport::plain(&qemu_checkpoint_cost::run(workspace, &options)?, qemu_checkpoint_cost::table)
         }
         BenchSubcommand::Screen(options) => {
-            BenchReport::plain(&screen_overhead::run(&testbed()?, &options)?, screen_overhead::table)
+            BenchReport::plain(&display_device_overhead::run(&testbed()?, &options)?, display_device_overhead::table)
         }
         BenchSubcommand::Snapshot(options) => {
             BenchReport::plain(&snapshot::run(workspace, &options)?, qemu_checkpoint_cost::table)

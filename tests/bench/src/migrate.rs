@@ -11,14 +11,14 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
-use pollux_probe::blackout::BlackoutReport;
+use pollux_probe::blackout::ProbeBlackoutStats;
 
 use crate::{
+    compared_migrators::BenchedMigrationSystem,
     comparison::{BenchMetric, CompetitorComparison, compare},
-    cpu_load,
+    cpu_load_generator,
     migration_case::MigrationCase,
-    migration_stats::MigrationSample,
-    migrator::BenchedMigrationSystem,
+    migration_stats::MigrationBenchSample,
     probe_process::{BlackoutProbeProcess, check_rules},
     testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
@@ -50,7 +50,7 @@ pub(crate) struct MigrationBenchOptions {
 pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<CompetitorComparison>> {
     let cases = if options.cases.is_empty() { MigrationCase::value_variants() } else { &options.cases };
     let systems = if options.systems.is_empty() { BenchedMigrationSystem::value_variants() } else { &options.systems };
-    let (runs, busy) = (options.runs, if options.busy { cpu_load::cpu_count() } else { 0 });
+    let (runs, busy) = (options.runs, if options.busy { cpu_load_generator::cpu_count() } else { 0 });
     options.cables.apply(&testbed.lab, &testbed.nodes())?;
     let mut progress = BenchProgressPrinter::new(cases.len() * systems.len() * runs as usize);
     let peers = BenchedMigrationSystem::PEERS.map(BenchedMigrationSystem::name);
@@ -77,7 +77,7 @@ fn measure(
     case: MigrationCase,
     system: BenchedMigrationSystem,
     busy: usize,
-) -> Result<MigrationSample> {
+) -> Result<MigrationBenchSample> {
     let mut migrator = system.start(testbed, case)?;
     let boot = testbed.wait_booted()?.boot;
     case.prepare(testbed)?;
@@ -87,7 +87,7 @@ fn measure(
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
-    let (pause, total, traffic) = cpu_load::with_load(busy, || {
+    let (pause, total, traffic) = cpu_load_generator::with_load(busy, || {
         let meter = MigrationTrafficMeter::start(&testbed.source);
         let started = Instant::now();
         let sample = (migrator.migrate()?, started.elapsed(), meter.finish()?);
@@ -106,11 +106,11 @@ fn measure(
         eprintln!("bench: phases of the pause, ms: {}", pause.parts_us.iter().map(part).collect::<Vec<_>>().join("  "));
     }
     let (blackout_ms, pause_ms) = (report.longest_gap_ms, pause.ms);
-    Ok(MigrationSample { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
+    Ok(MigrationBenchSample { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
 }
 
 /// Checks that there was one instance, that it survived, and that the gap was not the probe's own.
-fn validate(report: &BlackoutReport, boot: &str) -> Result<()> {
+fn validate(report: &ProbeBlackoutStats, boot: &str) -> Result<()> {
     check_rules(report, boot)?;
     ensure!(report.duplicates == 0, "two instances of the guest responded: {report:?}");
     ensure!(

@@ -1,10 +1,10 @@
 //! The migration report: a table, and which targets are met.
 
 use crate::{
+    compared_migrators::BenchedMigrationSystem,
     comparison::{self, CompetitorComparison, cells},
     migration_case::MigrationCase,
     migration_stats::{BLACKOUT, RATE},
-    migrator::BenchedMigrationSystem,
 };
 
 /// The ratios aimed at (docs/performance.md): the blackout against any peer, and the rate against multifd over TLS.

@@ -17,7 +17,7 @@ const PAUSE: BenchMetric = BenchMetric { name: "pause_ms", digits: 1 };
 
 /// The measurements of one migration.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MigrationSample {
+pub(crate) struct MigrationBenchSample {
     pub(crate) total: Duration,
     pub(crate) wire_bytes: u64,
     pub(crate) wire_busy: Duration,
@@ -25,7 +25,7 @@ pub(crate) struct MigrationSample {
     pub(crate) pause_ms: f64,
 }
 
-impl MigrationSample {
+impl MigrationBenchSample {
     pub(crate) fn values(&self, case: MigrationCase) -> Vec<(BenchMetric, f64)> {
         let megabytes = f64::from(case.memory_mib()) * f64::from(1 << 20) / 1e6;
         vec![
@@ -45,7 +45,8 @@ mod tests {
 
     fn sample(total_ms: u64, blackout_ms: f64) -> Vec<(BenchMetric, f64)> {
         let total = Duration::from_millis(total_ms);
-        let sample = MigrationSample { total, wire_bytes: 1000, wire_busy: total / 2, blackout_ms, pause_ms: 10.0 };
+        let sample =
+            MigrationBenchSample { total, wire_bytes: 1000, wire_busy: total / 2, blackout_ms, pause_ms: 10.0 };
         sample.values(MigrationCase::Idle)
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use pollux_bench::MedianAndRange;
-use pollux_chaos::cluster::cli_json::{ClusterStatusJson, Failover, Failovers};
+use pollux_chaos::cluster_status::cli_json::{ClusterStatusJson, Failover, Failovers};
 use pollux_lab::LabNamespaceHost;
 use serde::Serialize;
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use pollux_bench::ChildGuard;
 use pollux_chaos::judge::probe_verdict::ProbeReports;
 use pollux_lab::LabNamespaceHost;
-use pollux_probe::blackout::BlackoutReport;
+use pollux_probe::blackout::ProbeBlackoutStats;
 
 use crate::testbed::BenchTestbed;
 
@@ -41,11 +41,11 @@ impl BlackoutProbeProcess {
     }
 
     /// Ends a window and returns its report.
-    pub(crate) fn mark(&mut self, window: &str) -> Result<BlackoutReport> {
+    pub(crate) fn mark(&mut self, window: &str) -> Result<ProbeBlackoutStats> {
         writeln!(self.input, "mark {window}").context("the probe has exited")?;
         let mut line = String::new();
         self.reports.read_line(&mut line).context("the probe cannot be read")?;
-        let report: BlackoutReport =
+        let report: ProbeBlackoutStats =
             serde_json::from_str(&line).with_context(|| format!("the probe reported {line:?}"))?;
         ensure!(report.window == window, "the probe reported window {} instead of {window}", report.window);
         Ok(report)
@@ -53,7 +53,7 @@ impl BlackoutProbeProcess {
 }
 
 /// Rejects a window in which the guest violated a rule or did not keep the boot ID `boot`.
-pub(crate) fn check_rules(report: &BlackoutReport, boot: &str) -> Result<()> {
+pub(crate) fn check_rules(report: &ProbeBlackoutStats, boot: &str) -> Result<()> {
     let judged = ProbeReports { datagrams: Some(report), ..ProbeReports::default() }.judge("the guest", Some(boot));
     judged.map_err(|(_, reason)| anyhow!("{reason}: {report:?}"))
 }

@@ -13,11 +13,11 @@ use pollux_bench::{BenchRow, ChildGuard, median};
 use serde_json::json;
 
 use crate::{
-    disk_server,
-    migrator::{
+    compared_migrators::{
         qemu_command_line::{BenchQemuConfig, BenchQemuDisk, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap},
     },
+    disk_server,
     testbed::{BenchTestbed, BenchWorkspace},
 };
 

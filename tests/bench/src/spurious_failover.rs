@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cpu_load,
+    cpu_load_generator,
     daemon_footprint::DaemonResourceFootprint,
     lockstep::{GuestLoad, LockstepBenchVm},
     testbed::BenchTestbed,
@@ -33,8 +33,8 @@ pub(crate) struct SpuriousFailoverOptions {
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     minutes: u64,
     /// The VM's protection.
-    #[arg(long, value_enum, default_value_t = ProtectionMode::Lockstep)]
-    protect: ProtectionMode,
+    #[arg(long, value_enum, default_value_t = FailoverBenchProtection::Lockstep)]
+    protect: FailoverBenchProtection,
     /// Number of threads that keep a CPU busy [default: one per CPU].
     #[arg(long)]
     busy: Option<usize>,
@@ -48,7 +48,7 @@ pub(crate) struct SpuriousFailoverOptions {
 
 /// The protection of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum ProtectionMode {
+enum FailoverBenchProtection {
     /// A secondary takes over.
     Lockstep,
     /// Another node restarts it.
@@ -65,18 +65,18 @@ pub(crate) struct SpuriousFailoverFindings {
     unprotected: u64,
     answers: u64,
     longest_wait_ms: f64,
-    windows: Vec<SteadyStateBenchWindow>,
+    windows: Vec<LongestWaitBenchSample>,
 }
 
 /// The longest wait in a [`WINDOW`], and the daemons at its end.
 #[derive(Debug, Serialize)]
-struct SteadyStateBenchWindow {
+struct LongestWaitBenchSample {
     until_minute: u64,
     longest_wait_ms: u128,
     daemons: Vec<DaemonResourceFootprint>,
 }
 
-impl SteadyStateBenchWindow {
+impl LongestWaitBenchSample {
     fn text(&self) -> String {
         let daemon = |DaemonResourceFootprint { node, memory_kib, descriptors, mappings, files, file_bytes }: &DaemonResourceFootprint| {
             format!(
@@ -108,12 +108,12 @@ pub(crate) fn run(mut testbed: BenchTestbed, options: &SpuriousFailoverOptions) 
     testbed.with_agent = !options.no_agent;
     let vm = LockstepBenchVm::start(&testbed)?;
     match options.protect {
-        ProtectionMode::Lockstep => vm.protect(true)?,
-        ProtectionMode::Restart => testbed.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
+        FailoverBenchProtection::Lockstep => vm.protect(true)?,
+        FailoverBenchProtection::Restart => testbed.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
     }
     [GuestLoad::Disk, GuestLoad::Dirty20].iter().filter(|_| !options.idle).try_for_each(|load| load.start(&testbed))?;
     let time = Duration::from_secs(60 * options.minutes);
-    let result = cpu_load::with_load(options.busy.unwrap_or_else(cpu_load::cpu_count), || {
+    let result = cpu_load_generator::with_load(options.busy.unwrap_or_else(cpu_load_generator::cpu_count), || {
         watch(&testbed, Instant::now(), time)
     })?;
     vm.destroy()?;
@@ -134,7 +134,7 @@ fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<Spu
             let daemons =
                 testbed.lab.status()?.nodes.iter().map(DaemonResourceFootprint::measure).collect::<Result<_, _>>()?;
             let longest_wait_ms = std::mem::take(&mut longest_in_window).as_millis();
-            let window = SteadyStateBenchWindow { until_minute: window_end.as_secs() / 60, longest_wait_ms, daemons };
+            let window = LongestWaitBenchSample { until_minute: window_end.as_secs() / 60, longest_wait_ms, daemons };
             eprintln!("bench: {}", window.text());
             windows.push(window);
             if window_end == time {

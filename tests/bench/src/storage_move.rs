@@ -4,8 +4,8 @@
 //! and reports the write latency. Every migration has its own guest, image and target. The systems are interleaved (A B
 //! A B), so that background noise affects all equally.
 
+mod host_write_baseline;
 mod image;
-mod noisy_neighbour;
 mod pollux_volume_move;
 mod qemu_block_mirror;
 mod stats;
@@ -20,7 +20,7 @@ use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
 
 pub(crate) use self::stats::{table, verdicts};
-use self::{noisy_neighbour::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
+use self::{host_write_baseline::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
 use crate::{
     comparison::{CompetitorComparison, POLLUX},
     testbed::BenchTestbed,
@@ -123,7 +123,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> 
                     guest: Box::new(qemu("background")?),
                     file: testbed.files.join("neighbour"),
                     bytes: options.size * MIB / 4,
-                    mb_per_s: options.bandwidth_mb.unwrap_or(noisy_neighbour::MB_PER_S),
+                    mb_per_s: options.bandwidth_mb.unwrap_or(host_write_baseline::MB_PER_S),
                 }),
             };
             let sample = measure(testbed, guest, options.rate).with_context(|| format!("{what} failed"))?;

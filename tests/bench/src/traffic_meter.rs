@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use pollux_chaos::cancellation_flag::CancellationFlag;
+use pollux_chaos::cancellation_flag::ChaosRunCancellationFlag;
 use pollux_lab::LabNamespaceHost;
 use pollux_probe::interface_counters;
 
@@ -27,7 +27,7 @@ const TAIL_BYTES: u64 = 16 << 10;
 /// A running sampler.
 #[derive(Debug)]
 pub(crate) struct MigrationTrafficMeter {
-    stop: CancellationFlag,
+    stop: ChaosRunCancellationFlag,
     sampling: JoinHandle<Result<Vec<TrafficCounterSample>>>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct MigrationTraffic {
 impl MigrationTrafficMeter {
     /// Starts sampling the source's interface.
     pub(crate) fn start(source: &LabNamespaceHost) -> Self {
-        let stop = CancellationFlag::default();
+        let stop = ChaosRunCancellationFlag::default();
         let (source, until) = (source.clone(), stop.clone());
         let sampling = thread::spawn(move || source.in_netns(|| sample(&until))?);
         Self { stop, sampling }
@@ -64,7 +64,7 @@ impl MigrationTrafficMeter {
     }
 }
 
-fn sample(stop: &CancellationFlag) -> Result<Vec<TrafficCounterSample>> {
+fn sample(stop: &ChaosRunCancellationFlag) -> Result<Vec<TrafficCounterSample>> {
     let mut samples = vec![read()?];
     while !stop.is_set() {
         thread::sleep(SAMPLE_INTERVAL);

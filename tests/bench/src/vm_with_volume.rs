@@ -6,7 +6,7 @@ use anyhow::Result;
 use pollux_lab::LabNamespaceHost;
 
 use crate::{
-    migrator::{CPU, MACHINE, VCPUS},
+    compared_migrators::{CPU, MACHINE, VCPUS},
     testbed::{BenchTestbed, MAC},
 };
 

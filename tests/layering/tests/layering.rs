@@ -57,7 +57,7 @@ agent: qemu vm_admission_check
 replication: guest_traits memory_verification
 net: bridge_mtu netlink
 net: frame_forwarder nic_port_task tap_monitor
-image: archive convert detect file_backed_disk file_slice header import_source incremental info_crosscheck truncation
+image: archive convert detect file_export_to_qemu_img file_slice header import_source incremental info_crosscheck truncation
 lab: error resource_names
 ";
 

@@ -23,7 +23,7 @@ pub enum EvidenceEntry {
     /// A finished slice of work.
     Slice(FinishedSoakSlice),
     /// A violation was fixed.
-    Mended(FixedSafetyViolation),
+    Mended(FixedViolationEvidence),
 }
 
 /// The kinds of work.
@@ -93,7 +93,7 @@ pub struct SoakTestHostInfo {
 
 /// A violation that was fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FixedSafetyViolation {
+pub struct FixedViolationEvidence {
     /// Its name, as [`FinishedSoakSlice::violation_name`] gives it.
     pub rule: String,
     /// Its regression test.
@@ -205,7 +205,7 @@ mod tests {
         assert!(read(&path).unwrap().is_empty());
         let entries = [
             EvidenceEntry::Slice(slice(Lab(30), 7)),
-            EvidenceEntry::Mended(FixedSafetyViolation { rule: "lab-7".into(), test: "a_test".into() }),
+            EvidenceEntry::Mended(FixedViolationEvidence { rule: "lab-7".into(), test: "a_test".into() }),
         ];
         entries.iter().for_each(|entry| append(&path, entry).unwrap());
         assert_eq!(read(&path).unwrap(), entries);

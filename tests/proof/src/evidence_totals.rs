@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use pollux_chaos::judge::verdict::ChaosVerdict;
 use pollux_sim::{FailedSeed, FaultHits};
 
-use crate::evidence::{EvidenceEntry, FinishedSoakSlice, FixedSafetyViolation, SoakTestHostInfo, SoakTestKind};
+use crate::evidence::{EvidenceEntry, FinishedSoakSlice, FixedViolationEvidence, SoakTestHostInfo, SoakTestKind};
 
 /// Totals over all evidence.
 #[derive(Debug, Default)]
 pub struct EvidenceTotals<'a> {
     /// By the kind of work.
-    pub by_kind: BTreeMap<SoakTestKind, EvidenceTotalsPerKind<'a>>,
+    pub by_kind: BTreeMap<SoakTestKind, SoakTotalsPerWorkKind<'a>>,
     /// By commit, in the order of the evidence.
     pub commits: Vec<EvidenceTotalsPerCommit<'a>>,
     /// Unfixed violations, each with the last slice that found it.
     pub open: Vec<(&'a FinishedSoakSlice, &'a FailedSeed)>,
     /// Fixed violations.
-    pub fixed: Vec<&'a FixedSafetyViolation>,
+    pub fixed: Vec<&'a FixedViolationEvidence>,
     /// Machines that it was made on.
     pub machines: BTreeSet<SoakTestHostInfo>,
 }
 
 /// The slices of one kind of work.
 #[derive(Clone, Debug)]
-pub struct EvidenceTotalsPerKind<'a> {
+pub struct SoakTotalsPerWorkKind<'a> {
     /// The last one.
     pub last: &'a FinishedSoakSlice,
     /// Number of seeds. Each lab has one.
@@ -62,7 +62,7 @@ impl FinishedSoakSlice {
     }
 }
 
-impl EvidenceTotalsPerKind<'_> {
+impl SoakTotalsPerWorkKind<'_> {
     /// Number of faults.
     #[must_use]
     pub fn total(&self) -> u64 {
@@ -88,7 +88,7 @@ impl<'a> EvidenceTotals<'a> {
     }
 
     fn add(&mut self, slice: &'a FinishedSoakSlice) {
-        let blank = || EvidenceTotalsPerKind {
+        let blank = || SoakTotalsPerWorkKind {
             last: slice,
             seeds: 0,
             seconds: 0,
@@ -181,8 +181,10 @@ pub(crate) mod tests {
     fn violation_is_open_until_fixed() {
         let found = [broken(Protocol, 7), broken(Lab(3), 7)].map(EvidenceEntry::Slice);
         assert_eq!(EvidenceTotals::from_entries(&found).open.len(), 2);
-        let fixed =
-            EvidenceEntry::Mended(FixedSafetyViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() });
+        let fixed = EvidenceEntry::Mended(FixedViolationEvidence {
+            rule: "protocol-7".into(),
+            test: "a_guest_runs_once".into(),
+        });
         let evidence = [&found[..], &[fixed]].concat();
         let totals = EvidenceTotals::from_entries(&evidence);
         assert_eq!((totals.open.len(), totals.open[0].0.work, totals.fixed.len()), (1, Lab(3), 1));

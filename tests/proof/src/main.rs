@@ -16,7 +16,7 @@ use pollux_chaos::{
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
-    evidence::{self, EvidenceEntry, FinishedSoakSlice, FixedSafetyViolation},
+    evidence::{self, EvidenceEntry, FinishedSoakSlice, FixedViolationEvidence},
     evidence_totals::EvidenceTotals,
     markdown_report::page,
     provenance,
@@ -85,7 +85,9 @@ async fn main() -> ExitCode {
     let files =
         EvidenceFilePaths { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
     let done = match (cli.mended.clone().zip(cli.test.clone()), cli.write) {
-        (Some((rule, test)), _) => mark_fixed(&files, FixedSafetyViolation { rule, test }).map(|()| ChaosVerdict::Pass),
+        (Some((rule, test)), _) => {
+            mark_fixed(&files, FixedViolationEvidence { rule, test }).map(|()| ChaosVerdict::Pass)
+        }
         (None, true) => files.write_page().map(|()| ChaosVerdict::Pass),
         (None, false) => prove(&cli, root, &files).await,
     };
@@ -98,7 +100,7 @@ async fn main() -> ExitCode {
     }
 }
 
-fn mark_fixed(files: &EvidenceFilePaths, fixed: FixedSafetyViolation) -> Result<()> {
+fn mark_fixed(files: &EvidenceFilePaths, fixed: FixedViolationEvidence) -> Result<()> {
     let known = evidence::read(&files.evidence)?;
     let open: Vec<String> =
         EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();

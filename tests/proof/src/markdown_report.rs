@@ -240,7 +240,7 @@ fn cell(text: &str) -> String {
 mod tests {
     use super::{SoakTestKind::*, *};
     use crate::{
-        evidence::FixedSafetyViolation,
+        evidence::FixedViolationEvidence,
         evidence_totals::tests::{broken, slice},
     };
 
@@ -290,7 +290,7 @@ mod tests {
         let mut evidence = vec![EvidenceEntry::Slice(broken(Protocol, 7))];
         let row = "| protocol-7 | 2026-12-24 | the guest \\| ran twice at once | `deploy/sim protocol` (c0ffee000) |";
         assert_contains(&page(&evidence, 5), &["| simulated | 40 | 40 | 1 |", row]);
-        let fixed = FixedSafetyViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
+        let fixed = FixedViolationEvidence { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
         evidence.push(EvidenceEntry::Mended(fixed));
         let rows = ["| simulated | 40 | 40 | 0 |", "None is open.", "| protocol-7 | `a_guest_runs_once` |"];
         assert_contains(&page(&evidence, 5), &rows);

@@ -6,12 +6,12 @@
 
 use clap::ValueEnum;
 use pollux_state::{
-    ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal,
+    ApplyOutcome as Decided, ApplySafetyChecks, ChaosCommand, ClusterState, Command, Proposal,
     chaos::{CLOCK_SKEW_MS, FaultKind, remaining_ms},
     feature_level::LEVEL,
     id::{ClusterId, Incarnation, NodeId, OpId},
     invariant,
-    node::HostInfo,
+    node::HostCapabilities,
 };
 
 use crate::{
@@ -58,7 +58,7 @@ pub enum ChaosSimMilestone {
 
 /// The kinds of faults. It makes no difference here what a fault does to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum ChaosFaultKind {
+pub enum ChaosSimFaultKind {
     /// An injected fault.
     OnPurpose,
 }
@@ -90,7 +90,7 @@ pub struct ChaosSimOutcome {
     /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Faults that took hold.
-    pub faults: FaultCounts<ChaosFaultKind>,
+    pub faults: FaultCounts<ChaosSimFaultKind>,
     /// Faults that the log refused.
     pub refused: u64,
     /// Faults that the log accepted too late for their node.
@@ -215,7 +215,7 @@ impl ChaosSimWorld {
                 let join = Command::Join { secret_hash, name, address: address(node), key: [number + 1; 32] };
                 propose(self, 0, join)?;
             }
-            let facts = HostInfo::default().with_level(LEVEL);
+            let facts = HostCapabilities::default().with_level(LEVEL);
             let start = Command::StartIncarnation { after: Incarnation::default(), address: address(node), facts };
             propose(self, node, start)?;
         }
@@ -331,7 +331,7 @@ impl ChaosSimWorld {
         if let Some(other) = (0..NODES).find(|other| self.nodes[*other].active_fault.is_some()) {
             return Err(format!("{} and {} have injected faults at once", node_id(other), node_id(node)));
         }
-        self.outcome.faults.count(ChaosFaultKind::OnPurpose, []);
+        self.outcome.faults.count(ChaosSimFaultKind::OnPurpose, []);
         self.nodes[node].active_fault = Some(fault);
         self.schedule(left, ChaosSimEvent::FaultEnd { node, fault, aborted: false });
         Ok(())

@@ -51,7 +51,7 @@ mod peer_service;
 mod raft_log_adapter;
 mod random_faults;
 mod replicas;
-mod retained_memory;
+mod retained_guest_ram;
 pub mod run;
 mod safety_recorder;
 mod storage;

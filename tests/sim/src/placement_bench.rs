@@ -8,7 +8,7 @@ use std::{
 use pollux_state::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
-    node::{HostInfo, Node},
+    node::{HostCapabilities, Node},
     placement::VmScheduler,
     vm::{AttachedDisk, DesiredVmState, DiskRole, Protection, Vm, VmOwnershipPhase, VmSpec},
     volume::{Pool, Replica, Volume},
@@ -84,7 +84,7 @@ fn cluster(nodes: u64, vms: u64, rng: &mut SeededSimRng) -> ClusterState {
 }
 
 fn host(id: NodeId) -> Node {
-    let facts = HostInfo { memory_mib: HOST_GIB * 1024, qemu: "10".into(), ..HostInfo::default() };
+    let facts = HostCapabilities { memory_mib: HOST_GIB * 1024, qemu: "10".into(), ..HostCapabilities::default() };
     Node {
         id,
         name: format!("n{}", id.0),

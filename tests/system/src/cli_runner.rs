@@ -4,7 +4,7 @@ use std::process::{ExitStatus, Output};
 
 use serde::de::DeserializeOwned;
 
-use crate::cli_json::CliErrorOutput;
+use crate::cli_json::ParsedCliErrorJson;
 
 /// The documented exit codes that the tests expect.
 pub mod exit {
@@ -91,8 +91,8 @@ impl CliOutput {
     /// # Panics
     /// If there is none, or its exit code differs from the process's.
     #[track_caller]
-    pub fn error_report(&self) -> CliErrorOutput {
-        let found = self.err.lines().rev().find_map(|line| serde_json::from_str::<CliErrorOutput>(line).ok());
+    pub fn error_report(&self) -> ParsedCliErrorJson {
+        let found = self.err.lines().rev().find_map(|line| serde_json::from_str::<ParsedCliErrorJson>(line).ok());
         let report = found.unwrap_or_else(|| {
             panic!("`{}` exited with {} but reported no error: {}", self.command_line, self.code, self.err)
         });

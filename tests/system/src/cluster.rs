@@ -16,10 +16,10 @@ use pollux_probe::split_brain::SplitBrainWatchedNode;
 use crate::{
     CliOutput, Operation, OperationResultJson, Problem, SETTLE, SMALL_POOL, TestGuestClient, Vm,
     cli_json::{ClusterStatusJson, Event, Happened, Node, ProblemCode},
-    console::ConsoleSession,
+    console::ConsoleCliProcess,
     daemon_stack_dumps, exit,
     guest_image::{KERNEL_OPTIONS, TestGuestBootFiles},
-    guest_safety_monitor::{CLIENT_TIMEOUT, GuestSafetyMonitor},
+    guest_safety_monitor::{CLIENT_TIMEOUT, RunningGuestSafetyProbes},
     migration_progress::RunningMigrateCommand,
     node_resource_counts, wait_for, wait_until,
 };
@@ -277,18 +277,18 @@ impl TestCluster {
 
     /// Starts recording the guest's acknowledgements and which nodes send its frames.
     #[must_use]
-    pub fn monitor(&self, client: &TestGuestClient) -> GuestSafetyMonitor {
+    pub fn monitor(&self, client: &TestGuestClient) -> RunningGuestSafetyProbes {
         self.monitor_with(client, CLIENT_TIMEOUT)
     }
 
     /// Starts monitoring with a custom client timeout.
     #[must_use]
-    pub fn monitor_with(&self, client: &TestGuestClient, timeout: Duration) -> GuestSafetyMonitor {
+    pub fn monitor_with(&self, client: &TestGuestClient, timeout: Duration) -> RunningGuestSafetyProbes {
         let watch = |node: &String| SplitBrainWatchedNode {
             node: node.clone(),
             netns: node_resource_counts::netns(&self.host(node)),
         };
-        GuestSafetyMonitor::start(client, &self.nodes.iter().map(watch).collect::<Vec<_>>(), timeout)
+        RunningGuestSafetyProbes::start(client, &self.nodes.iter().map(watch).collect::<Vec<_>>(), timeout)
     }
 
     /// An API client and its runtime, for data that no command prints.
@@ -359,8 +359,8 @@ impl TestCluster {
     /// Attaches to a VM's console through node `via`.
     #[track_caller]
     #[must_use]
-    pub fn console(&self, via: &str, name: &str, extra: &[&str]) -> ConsoleSession {
-        ConsoleSession::attach(self.command(via, &[&["vm", "console", name], extra].concat()))
+    pub fn console(&self, via: &str, name: &str, extra: &[&str]) -> ConsoleCliProcess {
+        ConsoleCliProcess::attach(self.command(via, &[&["vm", "console", name], extra].concat()))
     }
 
     /// A node's view of the cluster.

@@ -12,40 +12,40 @@ use parking_lot::{Condvar, Mutex};
 
 /// A `pollux vm console` that runs. Dropping it detaches.
 #[derive(Debug)]
-pub struct ConsoleSession {
+pub struct ConsoleCliProcess {
     child: Child,
     keys: Option<ChildStdin>,
-    output: Arc<SharedConsoleOutput>,
+    output: Arc<TestConsoleCapture>,
 }
 
 #[derive(Debug, Default)]
-struct SharedConsoleOutput {
-    text: Mutex<ConsoleText>,
+struct TestConsoleCapture {
+    text: Mutex<CapturedCliConsoleOutput>,
     more: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct ConsoleText {
+struct CapturedCliConsoleOutput {
     /// The guest's output.
     screen: String,
     /// Notices from `pollux` on standard error.
     notes: String,
 }
 
-impl SharedConsoleOutput {
-    fn add(&self, add: impl FnOnce(&mut ConsoleText)) {
+impl TestConsoleCapture {
+    fn add(&self, add: impl FnOnce(&mut CapturedCliConsoleOutput)) {
         add(&mut self.text.lock());
         self.more.notify_all();
     }
 }
 
-impl ConsoleSession {
+impl ConsoleCliProcess {
     pub(crate) fn attach(mut command: Command) -> Self {
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("`pollux` can be started");
         let (keys, mut screen) = (child.stdin.take(), child.stdout.take().expect("a pipe"));
         let notes = child.stderr.take().expect("a pipe");
-        let output = Arc::new(SharedConsoleOutput::default());
+        let output = Arc::new(TestConsoleCapture::default());
         let shown = Arc::clone(&output);
         thread::spawn(move || {
             let mut buffer = [0; 4096];
@@ -97,7 +97,7 @@ impl ConsoleSession {
     }
 
     #[track_caller]
-    fn until(&self, what: &str, limit: Duration, seen: impl Fn(&ConsoleText) -> bool) {
+    fn until(&self, what: &str, limit: Duration, seen: impl Fn(&CapturedCliConsoleOutput) -> bool) {
         let end = Instant::now() + limit;
         let mut text = self.output.text.lock();
         while !seen(&text) {
@@ -118,7 +118,7 @@ impl ConsoleSession {
     }
 }
 
-impl Drop for ConsoleSession {
+impl Drop for ConsoleCliProcess {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.child.kill();

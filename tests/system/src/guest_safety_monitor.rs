@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pollux_chaos::judge::probe_verdict::ProbeReports;
 use pollux_probe::{
-    instrument::ProbeInstrument,
+    instrument_interface::ProbeInstrument,
     ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
     split_brain::{SplitBrainReport, SplitBrainSampler, SplitBrainWatchedNode},
 };
@@ -23,7 +23,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The running ledger clients and frame counter sampler.
 #[derive(Debug)]
-pub struct GuestSafetyMonitor {
+pub struct RunningGuestSafetyProbes {
     ledger: AckLedgerProbe,
     owners: SplitBrainSampler,
 }
@@ -37,7 +37,7 @@ pub struct GuestSafetyReport {
     pub owners: SplitBrainReport,
 }
 
-impl GuestSafetyMonitor {
+impl RunningGuestSafetyProbes {
     pub(crate) fn start(client: &TestGuestClient, nodes: &[SplitBrainWatchedNode], timeout: Duration) -> Self {
         let options =
             AckLedgerOptions { target: client.address(), connections: CONNECTIONS, requests_per_second: RATE, timeout };

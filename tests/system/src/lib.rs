@@ -49,6 +49,6 @@ pub use fillable_pool::SMALL_POOL;
 pub use guest_client::{COMMAND_TIMEOUT, TestGuestClient};
 pub use guest_image::assert_succeeds;
 pub use migration_faults::{Failpoint, FailpointGuard};
-pub use pollux_chaos::cluster::cli_json;
+pub use pollux_chaos::cluster_status::cli_json;
 pub use storage::POOL;
 pub use wait::{SETTLE, try_wait_for, wait_for, wait_true, wait_until};

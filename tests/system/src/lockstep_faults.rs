@@ -107,13 +107,13 @@ const OUTAGE: Duration = Duration::from_secs(6);
 const OUTAGE_UNPROTECTED: Duration = Duration::from_secs(3);
 
 /// A cluster that runs one case after another.
-pub struct LockstepFaultTable {
+pub struct LockstepFaultHarness {
     cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
 }
 
-impl LockstepFaultTable {
+impl LockstepFaultHarness {
     /// A cluster with a protected guest in it.
     #[must_use]
     pub fn start() -> Self {

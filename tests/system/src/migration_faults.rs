@@ -125,7 +125,7 @@ const FREEZE_TIME: Duration = Duration::from_secs(60);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A cluster that runs one case after another.
-pub struct MigrationFaultTable {
+pub struct MigrationFaultTestCluster {
     cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
@@ -150,7 +150,7 @@ struct MigrationNodeRoles {
     third: String,
 }
 
-impl MigrationFaultTable {
+impl MigrationFaultTestCluster {
     /// A cluster with a guest in it.
     #[must_use]
     pub fn start() -> Self {

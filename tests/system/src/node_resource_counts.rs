@@ -44,12 +44,12 @@ pub fn throttle_cgroups(qemu: i32) -> Vec<String> {
 
 /// A shared memory limit for a process and its children, lifted on drop.
 #[derive(Debug)]
-pub struct ProcessMemoryLimit {
+pub struct TestMemoryLimitGuard {
     group: PathBuf,
     home: PathBuf,
 }
 
-impl ProcessMemoryLimit {
+impl TestMemoryLimitGuard {
     /// Limits `process` to what it uses now and `bytes` more.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl ProcessMemoryLimit {
     }
 }
 
-impl Drop for ProcessMemoryLimit {
+impl Drop for TestMemoryLimitGuard {
     fn drop(&mut self) {
         let members = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
         for member in members.lines() {

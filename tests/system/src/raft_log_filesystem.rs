@@ -82,7 +82,7 @@ impl FillableRaftLogMount {
     /// If that fails.
     #[track_caller]
     #[must_use]
-    pub fn freeze(&self) -> FilesystemFreezeGuard {
+    pub fn freeze(&self) -> RaftLogDiskFreezeGuard {
         // The script unfreezes when its input closes, so even if this process is killed: writers blocked on a frozen
         // disk cannot be killed.
         let script = "fsfreeze --freeze \"$1\" && echo hangs && read -r _; fsfreeze --unfreeze \"$1\"";
@@ -92,15 +92,15 @@ impl FillableRaftLogMount {
         let mut output = String::new();
         BufReader::new(child.stdout.take().expect("it is piped")).read_line(&mut output).expect("text");
         assert_eq!(output, "hangs\n", "{} does not freeze", self.directory.display());
-        FilesystemFreezeGuard(child)
+        RaftLogDiskFreezeGuard(child)
     }
 }
 
 /// Keeps a disk frozen until dropped.
 #[derive(Debug)]
-pub struct FilesystemFreezeGuard(Child);
+pub struct RaftLogDiskFreezeGuard(Child);
 
-impl Drop for FilesystemFreezeGuard {
+impl Drop for RaftLogDiskFreezeGuard {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         let _ = self.0.wait();

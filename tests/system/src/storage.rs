@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-pub use pollux_chaos::cluster::cli_json::{Compared, Replica, Volume};
+pub use pollux_chaos::cluster_status::cli_json::{Compared, Replica, Volume};
 use serde::Deserialize;
 
 use crate::{ADDRESS, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, in_sync_nodes, wait_for};
@@ -21,7 +21,7 @@ const COMPARED_BYTES: u64 = 1 << 20;
 
 /// `pool add`, `pool list`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Pool {
+pub struct PoolListCliRow {
     /// `ready`, `failed` or `unknown`.
     pub state: String,
     /// Size of its file system.

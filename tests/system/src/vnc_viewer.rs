@@ -7,7 +7,7 @@ use tokio::runtime::Runtime;
 use crate::{SETTLE, TestCluster, wait_for, wait_until};
 
 /// A connection to a guest's screen. Methods panic if it closes.
-pub struct VncViewerSession {
+pub struct VncTestClient {
     viewer: HeadlessViewer<Box<dyn Duplex>>,
     runtime: Runtime,
 }
@@ -24,10 +24,10 @@ impl TestCluster {
     /// # Panics
     /// If that is refused.
     #[must_use]
-    pub fn screen(&self, via: &str, name: &str) -> VncViewerSession {
+    pub fn screen(&self, via: &str, name: &str) -> VncTestClient {
         let (client, runtime) = self.api(via);
         let stream = runtime.block_on(client.screen(name)).expect("the VM has a screen");
-        VncViewerSession { viewer: block_on(&runtime, HeadlessViewer::new(stream)), runtime }
+        VncTestClient { viewer: block_on(&runtime, HeadlessViewer::new(stream)), runtime }
     }
 
     /// Waits until a guest has written this to its serial console, and returns all that it wrote.
@@ -41,7 +41,7 @@ impl TestCluster {
     }
 }
 
-impl VncViewerSession {
+impl VncTestClient {
     /// Types a text, and does not wait for the guest.
     ///
     /// # Panics

@@ -13,7 +13,7 @@ use crate::{
 
 /// The phase in which a storage migration is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeMigrationPhase {
+pub enum VolumeMigrationFaultPoint {
     /// The new replica exists but is still empty.
     Connecting,
     /// All was copied, and the new replica is not in the set.
@@ -26,7 +26,7 @@ pub enum VolumeMigrationPhase {
     Ending,
 }
 
-impl VolumeMigrationPhase {
+impl VolumeMigrationFaultPoint {
     /// All of them, in order.
     pub const ALL: [Self; 5] = [Self::Connecting, Self::Joining, Self::Comparing, Self::Kept, Self::Ending];
 
@@ -74,7 +74,7 @@ const RATE: u32 = 100;
 const SIZE: &str = "64M";
 
 /// A cluster that runs one case after another.
-pub struct VolumeMigrationFaultTable {
+pub struct VolumeMoveFaultHarness {
     cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
@@ -88,7 +88,7 @@ struct VolumeMigrationNodeRoles {
     target: String,
 }
 
-impl VolumeMigrationFaultTable {
+impl VolumeMoveFaultHarness {
     /// A cluster with a guest that has a mirrored disk and writes to it.
     #[must_use]
     pub fn start() -> Self {
@@ -103,7 +103,7 @@ impl VolumeMigrationFaultTable {
     /// # Panics
     /// If a check fails.
     #[track_caller]
-    pub fn run_case(&mut self, phase: VolumeMigrationPhase, fault: VolumeMigrationFault) {
+    pub fn run_case(&mut self, phase: VolumeMigrationFaultPoint, fault: VolumeMigrationFault) {
         eprintln!("=== {fault:?} at {phase:?}");
         let roles = self.roles();
         let VolumeMigrationNodeRoles { writer, source, target } = &roles;

@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, process::Command};
 
 use pollux_system_tests::{
-    SETTLE, TestCluster, Volume, cli_json::VolumeHealth, exit, storage::Pool, wait_for, wait_true,
+    SETTLE, TestCluster, Volume, cli_json::VolumeHealth, exit, storage::PoolListCliRow, wait_for, wait_true,
 };
 
 /// A loop device, detached on drop.
@@ -40,7 +40,7 @@ fn block_device_pool_survives_daemon_restarts() {
     let refused = cluster.pollux("n1", &["pool", "add", "fast", &other.0]);
     refused.assert_refused(exit::CONFLICT, &[&other.0, "holds ext4 (photos)"]);
 
-    let pool: Pool = cluster.pollux("n1", &["pool", "add", "fast", &device.0]).json();
+    let pool: PoolListCliRow = cluster.pollux("n1", &["pool", "add", "fast", &device.0]).json();
     assert!(pool.state == "ready" && pool.size_bytes.is_some_and(|bytes| bytes > 64 << 20), "{pool:?}");
     let _: Volume = cluster.run("n1", "volume create data --size 16M --pool n1:fast").json();
     let ready = || {
@@ -64,6 +64,6 @@ fn block_device_pool_survives_daemon_restarts() {
 
     let _: Volume = cluster.run("n1", "volume delete data --yes").json();
     wait_true("the replica to be gone", || !seen().exists());
-    let _: Pool = cluster.run("n1", "pool remove n1:fast").json();
+    let _: PoolListCliRow = cluster.run("n1", "pool remove n1:fast").json();
     wait_true("the device to be unmounted", || !is_mounted(&cluster, &device.0));
 }

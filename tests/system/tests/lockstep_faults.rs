@@ -2,11 +2,11 @@
 
 use pollux_system_tests::{
     Failpoint,
-    lockstep_faults::{FAILPOINTS, LockstepFault, LockstepFaultTable, at_owner},
+    lockstep_faults::{FAILPOINTS, LockstepFault, LockstepFaultHarness, at_owner},
 };
 
 fn run_cases(cases: impl IntoIterator<Item = (Failpoint, LockstepFault)>) {
-    let table = LockstepFaultTable::start();
+    let table = LockstepFaultHarness::start();
     for (point, fault) in cases {
         table.run_case(point, fault);
     }

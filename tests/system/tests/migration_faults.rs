@@ -4,7 +4,7 @@ use pollux_system_tests::migration_faults::{
     FAILPOINTS,
     Failpoint::{self, *},
     MigrationFault::{self, *},
-    MigrationFaultTable,
+    MigrationFaultTestCluster,
     MigrationRaftLeaderRole::{self, Source, Target, Third},
 };
 
@@ -32,7 +32,7 @@ const TARGET: [(Failpoint, MigrationFault, MigrationRaftLeaderRole); 8] = [
 ];
 
 fn run_cases(cases: impl IntoIterator<Item = (Failpoint, MigrationFault, MigrationRaftLeaderRole)>) {
-    let mut table = MigrationFaultTable::start();
+    let mut table = MigrationFaultTestCluster::start();
     for (point, fault, leads) in cases {
         table.run_case(point, fault, leads);
     }

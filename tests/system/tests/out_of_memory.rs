@@ -1,6 +1,6 @@
 //! A target runs out of memory. If preflight cannot predict that, the migration fails without affecting the guest.
 
-use pollux_system_tests::{SETTLE, TestCluster, exit, node_resource_counts::ProcessMemoryLimit};
+use pollux_system_tests::{SETTLE, TestCluster, exit, node_resource_counts::TestMemoryLimitGuard};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -10,7 +10,7 @@ fn target_out_of_memory_leaves_vm_on_source() {
     guest.request("FILL 96 random");
     let monitor = cluster.monitor(&guest);
     // The host has plenty, as far as preflight can see; its daemon and QEMU may not use it.
-    let limit = ProcessMemoryLimit::apply(&cluster.daemon_pid("n2"), 64 << 20).expect("a control group for memory");
+    let limit = TestMemoryLimitGuard::apply(&cluster.daemon_pid("n2"), 64 << 20).expect("a control group for memory");
     let output = cluster.start_migration("n1", "n2", &[]).wait(SETTLE * 2).code(exit::FAILED);
     let reason = output.error_report().error;
     assert!(reason.contains("target") || reason.contains("connection"), "it says where it failed: {reason}");

@@ -4,7 +4,7 @@
 
 use std::{fs, path::PathBuf};
 
-use pollux_system_tests::{POOL, TestCluster, exit, guest_image, vnc_viewer::VncViewerSession, wait_true, wait_until};
+use pollux_system_tests::{POOL, TestCluster, exit, guest_image, vnc_viewer::VncTestClient, wait_true, wait_until};
 use pollux_vnc::Screenshot;
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ fn lit_pixels(picture: &Screenshot) -> usize {
 }
 
 /// Has GRUB write a word, and returns the screen with it.
-fn echo(cluster: &TestCluster, screen: &mut VncViewerSession, word: &str) -> Screenshot {
+fn echo(cluster: &TestCluster, screen: &mut VncTestClient, word: &str) -> Screenshot {
     screen.type_text(&format!("echo {word}$grub_platform\n"));
     let answer = format!("{word}pc");
     // GRUB draws before it writes the next prompt.
@@ -39,7 +39,7 @@ fn echo(cluster: &TestCluster, screen: &mut VncViewerSession, word: &str) -> Scr
 
 /// The screen has all that was on it `before`, but for the cursor.
 #[track_caller]
-fn assert_still_shows(screen: &mut VncViewerSession, before: &Screenshot) {
+fn assert_still_shows(screen: &mut VncTestClient, before: &Screenshot) {
     screen.wait_for("the earlier picture", |now| {
         let lost = before.pixels().iter().zip(now.pixels()).filter(|(then, now)| **then != [0; 3] && then != now);
         now.size() == before.size() && lost.count() <= 32
@@ -155,7 +155,7 @@ fn the_seventeenth_viewer_is_refused_until_another_leaves() {
     create(&cluster, &["n1", "n2"]);
     let _ = cluster.run("n1", "vm start web").code(exit::OK);
     cluster.wait_console_output("n1", "web", "grub> ");
-    let mut viewers: Vec<VncViewerSession> = (0..16).map(|_| cluster.screen("n1", "web")).collect();
+    let mut viewers: Vec<VncTestClient> = (0..16).map(|_| cluster.screen("n1", "web")).collect();
     let gets_in =
         || cluster.command("n2", &["vm", "screen", "web", "--keys", "enter"]).output().unwrap().status.success();
     assert!(!gets_in() && !gets_in());

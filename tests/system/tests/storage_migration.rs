@@ -4,7 +4,7 @@
 use pollux_system_tests::{
     ADDRESS, Operation, OperationResult, POOL, SETTLE, TestCluster, Vm, Volume,
     volume_migration_faults::{
-        VolumeMigrationFault, VolumeMigrationFaultTable, VolumeMigrationPhase, wait_no_stray_replicas,
+        VolumeMigrationFault, VolumeMigrationFaultPoint, VolumeMoveFaultHarness, wait_no_stray_replicas,
     },
 };
 
@@ -61,8 +61,8 @@ fn long_ten_storage_migrations_under_load_lose_nothing() {
     wait_no_stray_replicas(&cluster, "n1", &[POOL, SLOW]);
 }
 
-fn run_cases(cases: impl IntoIterator<Item = (VolumeMigrationPhase, VolumeMigrationFault)>) {
-    let mut table = VolumeMigrationFaultTable::start();
+fn run_cases(cases: impl IntoIterator<Item = (VolumeMigrationFaultPoint, VolumeMigrationFault)>) {
+    let mut table = VolumeMoveFaultHarness::start();
     for (phase, fault) in cases {
         table.run_case(phase, fault);
     }
@@ -71,7 +71,7 @@ fn run_cases(cases: impl IntoIterator<Item = (VolumeMigrationPhase, VolumeMigrat
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn long_cancel_in_any_phase_leaves_nothing_behind() {
-    run_cases(VolumeMigrationPhase::ALL.map(|phase| (phase, VolumeMigrationFault::Cancel)));
+    run_cases(VolumeMigrationFaultPoint::ALL.map(|phase| (phase, VolumeMigrationFault::Cancel)));
 }
 
 /// Defines a test of one fault in every phase.
@@ -81,7 +81,7 @@ macro_rules! row {
             #[test]
             #[ignore = "part of the whole table: deploy/test --all"]
             fn $name() {
-                run_cases(VolumeMigrationPhase::ALL.map(|phase| (phase, VolumeMigrationFault::$fault)));
+                run_cases(VolumeMigrationFaultPoint::ALL.map(|phase| (phase, VolumeMigrationFault::$fault)));
             }
         )*
     };

@@ -22,7 +22,7 @@ use crate::{
     certificate::{CertificateClaims, CertificateFingerprint, common_name, server_name},
     identity::{NodeIdentityError, NodeTlsIdentity},
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
-    peer_role::PeerRole,
+    peer_role::PeerMembershipRole,
     secret_file::{self, SecretReadError},
 };
 
@@ -148,7 +148,7 @@ impl ClusterCa {
         &self,
         node: NodeId,
         name: &str,
-        role: PeerRole,
+        role: PeerMembershipRole,
         signing_request: &[u8],
     ) -> Result<Vec<u8>, ClusterCaError> {
         let unusable = |why: String| ClusterCaError::Request { name: name.to_owned(), why };
@@ -165,7 +165,12 @@ impl ClusterCa {
     ///
     /// # Errors
     /// As [`Self::issue`].
-    pub fn identity(&self, node: NodeId, name: &str, role: PeerRole) -> Result<NodeTlsIdentity, ClusterCaError> {
+    pub fn identity(
+        &self,
+        node: NodeId,
+        name: &str,
+        role: PeerMembershipRole,
+    ) -> Result<NodeTlsIdentity, ClusterCaError> {
         let key = NodeKeyPair::generate()?;
         let certificate = self.issue(node, name, role, &key.signing_request(name)?)?;
         Ok(NodeTlsIdentity::new(certificate, self.certificate.to_vec(), key)?)
@@ -199,7 +204,12 @@ impl ClusterCa {
         Ok(blake3::derive_key("pollux secret of an authority", &signed.map_err(NodeKeyPairError::from)?))
     }
 
-    fn node_params(&self, node: NodeId, name: &str, role: PeerRole) -> Result<CertificateParams, ClusterCaError> {
+    fn node_params(
+        &self,
+        node: NodeId,
+        name: &str,
+        role: PeerMembershipRole,
+    ) -> Result<CertificateParams, ClusterCaError> {
         if !is_node_name(name) {
             return Err(ClusterCaError::Name(name.to_owned()));
         }
@@ -256,7 +266,7 @@ mod tests {
     #[test]
     fn identity_is_saved_and_loaded() {
         let directory = tempfile::tempdir().unwrap();
-        let identity = authority().identity(NodeId(7), "helios", PeerRole::Witness).unwrap();
+        let identity = authority().identity(NodeId(7), "helios", PeerMembershipRole::Witness).unwrap();
 
         identity.save(directory.path()).unwrap();
         let mode = fs::metadata(directory.path().join("identity.pem")).unwrap().permissions().mode();
@@ -264,7 +274,7 @@ mod tests {
 
         let loaded = NodeTlsIdentity::load(directory.path()).unwrap();
         assert_eq!((loaded.cluster(), loaded.node()), (ClusterId([3; 16]), NodeId(7)));
-        assert_eq!((loaded.name(), loaded.role()), ("helios", PeerRole::Witness));
+        assert_eq!((loaded.name(), loaded.role()), ("helios", PeerMembershipRole::Witness));
         assert_eq!(loaded.certificate(), identity.certificate());
         identity.save(directory.path()).unwrap();
     }
@@ -273,8 +283,8 @@ mod tests {
     fn an_identity_is_never_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let authority = authority();
-        authority.identity(NodeId(1), "a", PeerRole::Member).unwrap().save(directory.path()).unwrap();
-        let other = authority.identity(NodeId(2), "b", PeerRole::Member).unwrap();
+        authority.identity(NodeId(1), "a", PeerMembershipRole::Member).unwrap().save(directory.path()).unwrap();
+        let other = authority.identity(NodeId(2), "b", PeerMembershipRole::Member).unwrap();
         assert!(matches!(other.save(directory.path()), Err(NodeIdentityError::Exists(_))));
         assert_eq!(NodeTlsIdentity::load(directory.path()).unwrap().node(), NodeId(1));
     }
@@ -292,7 +302,7 @@ mod tests {
     #[test]
     fn an_exposed_key_is_refused() {
         let directory = tempfile::tempdir().unwrap();
-        authority().identity(NodeId(1), "a", PeerRole::Member).unwrap().save(directory.path()).unwrap();
+        authority().identity(NodeId(1), "a", PeerMembershipRole::Member).unwrap().save(directory.path()).unwrap();
         let path = directory.path().join("identity.pem");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         assert!(matches!(NodeTlsIdentity::load(directory.path()), Err(NodeIdentityError::Exposed { bits: 0o040, .. })));
@@ -302,7 +312,8 @@ mod tests {
     fn mismatched_key_or_ca_is_refused() {
         let (ours, theirs) = (authority(), authority());
         let key = NodeKeyPair::generate().unwrap();
-        let certificate = ours.issue(NodeId(1), "a", PeerRole::Member, &key.signing_request("a").unwrap()).unwrap();
+        let certificate =
+            ours.issue(NodeId(1), "a", PeerMembershipRole::Member, &key.signing_request("a").unwrap()).unwrap();
         let other_key = NodeKeyPair::generate().unwrap();
         assert!(NodeTlsIdentity::new(certificate.clone(), ours.certificate().to_vec(), key.clone()).is_ok());
         assert!(NodeTlsIdentity::new(certificate.clone(), theirs.certificate().to_vec(), key).is_err());
@@ -316,7 +327,7 @@ mod tests {
         authority.save(directory.path()).unwrap();
         let loaded = ClusterCa::load(directory.path()).unwrap();
         assert_eq!((loaded.cluster(), loaded.fingerprint()), (authority.cluster(), authority.fingerprint()));
-        assert_eq!(loaded.identity(NodeId(2), "b", PeerRole::Member).unwrap().ca(), authority.certificate());
+        assert_eq!(loaded.identity(NodeId(2), "b", PeerMembershipRole::Member).unwrap().ca(), authority.certificate());
     }
 
     #[test]
@@ -325,7 +336,7 @@ mod tests {
         let mut request = NodeKeyPair::generate().unwrap().signing_request("a").unwrap();
         let last = request.len() - 1;
         request[last] ^= 1;
-        let refused = authority.issue(NodeId(1), "a", PeerRole::Member, &request);
+        let refused = authority.issue(NodeId(1), "a", PeerMembershipRole::Member, &request);
         assert!(matches!(refused, Err(ClusterCaError::Request { .. })), "{refused:?}");
     }
 
@@ -333,7 +344,7 @@ mod tests {
     fn names_are_dns_labels() {
         let request = NodeKeyPair::generate().unwrap().signing_request("x").unwrap();
         for bad in ["", "-a", "a-", "a.b", "a b", "ä", &"x".repeat(64)] {
-            let refused = authority().issue(NodeId(1), bad, PeerRole::Member, &request);
+            let refused = authority().issue(NodeId(1), bad, PeerMembershipRole::Member, &request);
             assert!(matches!(refused, Err(ClusterCaError::Name(_))), "{bad}");
         }
     }

@@ -10,7 +10,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::peer_role::PeerRole;
+use crate::peer_role::PeerMembershipRole;
 
 /// The certificate is not a valid node certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum CertificateError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CertificateClaims {
     pub(crate) cluster: ClusterId,
-    pub(crate) role: PeerRole,
+    pub(crate) role: PeerMembershipRole,
     pub(crate) node: NodeId,
     pub(crate) name: String,
 }
@@ -57,7 +57,7 @@ pub(crate) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     certificate.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
 }
 
-fn parse_uri(uri: &str) -> Option<(ClusterId, PeerRole, NodeId)> {
+fn parse_uri(uri: &str) -> Option<(ClusterId, PeerMembershipRole, NodeId)> {
     let mut parts = uri.strip_prefix("pollux://")?.split('/');
     let (cluster, role, node) = (parts.next()?, parts.next()?, parts.next()?);
     let id = NodeId(node.parse().ok()?);
@@ -65,7 +65,7 @@ fn parse_uri(uri: &str) -> Option<(ClusterId, PeerRole, NodeId)> {
     if parts.next().is_some() || id.0 == 0 || id.0.to_string() != node {
         return None;
     }
-    Some((cluster.parse().ok()?, PeerRole::parse(role)?, id))
+    Some((cluster.parse().ok()?, PeerMembershipRole::parse(role)?, id))
 }
 
 /// The server name for which a node's certificate is checked.
@@ -112,7 +112,7 @@ mod tests {
         let cluster = "000102030405060708090a0b0c0d0e0f";
         let good = format!("pollux://{cluster}/witness/17");
         let (id, role, node) = parse_uri(&good).unwrap();
-        assert_eq!((id.to_string().as_str(), role, node), (cluster, PeerRole::Witness, NodeId(17)));
+        assert_eq!((id.to_string().as_str(), role, node), (cluster, PeerMembershipRole::Witness, NodeId(17)));
         for bad in [
             format!("pollux://{cluster}/witness/017"),
             format!("pollux://{cluster}/witness/0"),

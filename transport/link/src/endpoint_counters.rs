@@ -21,7 +21,7 @@ macro_rules! counters {
 
         #[derive(Debug, Default)]
         pub(crate) struct AtomicCounters {
-            $(pub(crate) $name: AtomicCounter,)*
+            $(pub(crate) $name: LinkEndpointCounter,)*
         }
 
         impl AtomicCounters {
@@ -34,9 +34,9 @@ macro_rules! counters {
 
 /// One counter.
 #[derive(Debug, Default)]
-pub(crate) struct AtomicCounter(AtomicU64);
+pub(crate) struct LinkEndpointCounter(AtomicU64);
 
-impl AtomicCounter {
+impl LinkEndpointCounter {
     pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }

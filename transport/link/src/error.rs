@@ -7,7 +7,7 @@ use pollux_wire::{
     id::{ClusterId, NodeId},
 };
 
-use crate::{service_trait::RpcErrorReply, stream::SessionStreamError, tls::TlsConfigBuildError};
+use crate::{service_trait::RpcErrorReply, stream::PeerLinkStreamError, tls::TlsConfigBuildError};
 
 /// An endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -121,7 +121,7 @@ pub enum RpcNotSentReason {
     Deadline(Duration),
     /// The connection was lost before it was sent completely.
     #[error("the connection was lost before it was sent completely")]
-    Lost(#[source] SessionStreamError),
+    Lost(#[source] PeerLinkStreamError),
 }
 
 /// The reason why an outcome is unknown.
@@ -132,7 +132,7 @@ pub enum RpcUnknownOutcomeReason {
     Deadline(Duration),
     /// The connection was lost, or the receiver gave up, before the answer arrived.
     #[error("the connection was lost before the response arrived")]
-    Lost(#[source] SessionStreamError),
+    Lost(#[source] PeerLinkStreamError),
     /// The answer is malformed.
     #[error("the response is malformed")]
     Malformed,
@@ -164,7 +164,7 @@ pub enum PeerSessionOpenError {
     Deadline { node: NodeId, kind: u16, deadline: Duration },
     /// The connection was lost while the session was opened.
     #[error("session {kind} to {node} was lost while opening")]
-    Lost { node: NodeId, kind: u16, source: SessionStreamError },
+    Lost { node: NodeId, kind: u16, source: PeerLinkStreamError },
     /// The answer is malformed.
     #[error("{node} sent a malformed response to session {kind}")]
     Malformed { node: NodeId, kind: u16 },

@@ -13,19 +13,19 @@ use tokio::time::Instant;
 
 use crate::{
     service_trait::RpcErrorReply,
-    stream::{RecvStream, SendStream, SessionStreamError},
+    stream::{PeerLinkStreamError, RecvStream, SendStream},
 };
 
 /// A response could not be read.
 #[derive(Debug)]
 pub(crate) enum RpcResponseReadError {
-    Stream(SessionStreamError),
+    Stream(PeerLinkStreamError),
     Malformed,
     TooLarge { size_bytes: usize },
 }
 
-impl From<SessionStreamError> for RpcResponseReadError {
-    fn from(error: SessionStreamError) -> Self {
+impl From<PeerLinkStreamError> for RpcResponseReadError {
+    fn from(error: PeerLinkStreamError) -> Self {
         Self::Stream(error)
     }
 }
@@ -49,22 +49,24 @@ pub(crate) async fn write_request(
     send: &mut SendStream,
     header: RpcRequestHeader,
     body: Bytes,
-) -> Result<(), SessionStreamError> {
+) -> Result<(), PeerLinkStreamError> {
     send.send(Bytes::copy_from_slice(&header.to_bytes())).await?;
     if body.is_empty() { Ok(()) } else { send.send(body).await }
 }
 
 /// Reads the request header of a stream; `None` if it is malformed.
-pub(crate) async fn read_request_header(recv: &mut RecvStream) -> Result<Option<RpcRequestHeader>, SessionStreamError> {
+pub(crate) async fn read_request_header(
+    recv: &mut RecvStream,
+) -> Result<Option<RpcRequestHeader>, PeerLinkStreamError> {
     let mut bytes = [0; REQUEST_HEADER_BYTES];
     recv.read_exact(&mut bytes).await?;
     Ok(RpcRequestHeader::parse(bytes).ok())
 }
 
-pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Result<Bytes, SessionStreamError> {
+pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Result<Bytes, PeerLinkStreamError> {
     let mut body = BytesMut::new();
     while body.len() < size_bytes {
-        let chunk = recv.read_chunk(size_bytes - body.len()).await?.ok_or(SessionStreamError::Ended)?;
+        let chunk = recv.read_chunk(size_bytes - body.len()).await?.ok_or(PeerLinkStreamError::Ended)?;
         if chunk.len() == size_bytes {
             return Ok(chunk);
         }
@@ -73,14 +75,14 @@ pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Resul
     Ok(body.freeze())
 }
 
-pub(crate) async fn write_response(send: &mut SendStream, response: RpcResponse) -> Result<(), SessionStreamError> {
+pub(crate) async fn write_response(send: &mut SendStream, response: RpcResponse) -> Result<(), PeerLinkStreamError> {
     let (status, body) = match response {
         RpcResponse::Done(body) => (RpcResponseStatus::Done, body),
         RpcResponse::Fault(fault) => (RpcResponseStatus::Fault(fault.code), truncate_text(fault.text)),
         RpcResponse::Refused(fault) => (RpcResponseStatus::Refused(fault.code), truncate_text(fault.text)),
     };
     // Callers have already checked limits far below 4 GiB.
-    let body_bytes = u32::try_from(body.len()).map_err(|_| SessionStreamError::Closed)?;
+    let body_bytes = u32::try_from(body.len()).map_err(|_| PeerLinkStreamError::Closed)?;
     send.send(Bytes::copy_from_slice(&RpcResponseHeader { status, body_bytes }.to_bytes())).await?;
     if body.is_empty() { Ok(()) } else { send.send(body).await }
 }

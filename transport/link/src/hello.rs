@@ -13,17 +13,17 @@ use crate::{
     endpoint::EndpointState,
     endpoint_counters::AtomicCounters,
     service_trait::{TrafficClass, VerifiedPeer},
-    stream::{self, SessionStreamError},
+    stream::{self, PeerLinkStreamError},
 };
 
 #[derive(Debug)]
 pub(crate) enum PeerHandshakeError {
-    Stream(SessionStreamError),
+    Stream(PeerLinkStreamError),
     Handshake(HandshakeDecodeError),
 }
 
-impl From<SessionStreamError> for PeerHandshakeError {
-    fn from(error: SessionStreamError) -> Self {
+impl From<PeerLinkStreamError> for PeerHandshakeError {
+    fn from(error: PeerLinkStreamError) -> Self {
         Self::Stream(error)
     }
 }

@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::{
     certificate::{CertificateClaims, CertificateError, CertificateFingerprint},
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
-    peer_role::PeerRole,
+    peer_role::PeerMembershipRole,
     secret_file::{self, SecretReadError},
 };
 
@@ -160,7 +160,7 @@ impl NodeTlsIdentity {
 
     /// The role of the node.
     #[must_use]
-    pub fn role(&self) -> PeerRole {
+    pub fn role(&self) -> PeerMembershipRole {
         self.claims.role
     }
 

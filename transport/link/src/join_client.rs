@@ -32,7 +32,7 @@ use crate::{
     identity::{NodeIdentityError, NodeTlsIdentity},
     join_token::JoinToken,
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
-    peer_role::PeerRole,
+    peer_role::PeerMembershipRole,
     quic_config,
     service_trait::{RpcErrorReply, TrafficClass},
     stream,
@@ -220,7 +220,7 @@ async fn dial(token: &JoinToken, address: SocketAddr, tasks: &TaskTracker) -> Re
 
     // The certificate must be issued by the right authority, for a node that may admit others.
     let claims = verified_claims(&connection).filter(|claims| claims.cluster == token.cluster);
-    if claims.is_none_or(|claims| claims.role != PeerRole::Member) {
+    if claims.is_none_or(|claims| claims.role != PeerMembershipRole::Member) {
         connection.close(1_u32.into(), b"not a member");
         return Err(DialError::NotPollux { address, detail: "its certificate is not a member's".to_owned() });
     }

@@ -18,7 +18,7 @@ use crate::{
     endpoint::EndpointState,
     framing::{self, RpcResponse},
     service_trait::RpcErrorReply,
-    stream::{self, SendStream, SessionStreamError},
+    stream::{self, PeerLinkStreamError, SendStream},
 };
 
 /// Timeout for the request. It directly follows the handshake, and an idle peer would block a slot for other joining
@@ -43,9 +43,9 @@ pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection
     connection.close(0_u32.into(), b"done");
 }
 
-async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Result<(), SessionStreamError> {
+async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Result<(), PeerLinkStreamError> {
     let asked = timeout(REQUEST_TIMEOUT, read(shared, connection)).await;
-    let (mut send, request) = asked.map_err(|_| SessionStreamError::Lost("no request received".to_owned()))??;
+    let (mut send, request) = asked.map_err(|_| PeerLinkStreamError::Lost("no request received".to_owned()))??;
     let answer = match request {
         Ok(request) => decide(shared, connection, request).await,
         Err(fault) => RpcResponse::Refused(fault),
@@ -59,7 +59,7 @@ async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Res
 async fn read(
     shared: &EndpointState,
     connection: &quinn::Connection,
-) -> Result<(SendStream, Result<JoinRequest, RpcErrorReply>), SessionStreamError> {
+) -> Result<(SendStream, Result<JoinRequest, RpcErrorReply>), PeerLinkStreamError> {
     let (send, mut recv) = stream::wrap(connection.accept_bi().await?);
     let malformed = |what: &str| {
         shared.counters.malformed.increment();

@@ -17,6 +17,7 @@
 //!
 //! It must never depend on what travels, such as the log or a VM's pages: those who send it know.
 
+mod bulk_stream_session;
 mod ca;
 mod certificate;
 mod congestion_close_bypass;
@@ -42,7 +43,6 @@ mod quic_config;
 mod rpc_call;
 mod secret_file;
 mod service_trait;
-mod session;
 pub mod simulated_socket;
 mod stream;
 mod stream_dispatch;
@@ -60,7 +60,7 @@ pub use fault_injection::{LinkFault, LinkFaultDirection, LinkFaultKind};
 pub use identity::{IDENTITY_FILE, NodeIdentityError, NodeTlsIdentity};
 pub use join_client::{ClusterJoinError, JoinedNode, join};
 pub use node_key_pair::{NodeKeyPair, NodeKeyPairError, csr_public_key};
-pub use peer_role::{AllowedPeerRoles, PeerRole};
+pub use peer_role::{AllowedPeerRoles, PeerMembershipRole};
 pub use pollux_wire::join::{JoinReply, JoinRequest};
 pub use service_trait::{PeerRequestHandler, RpcErrorReply, TrafficClass, VerifiedPeer};
 
@@ -68,5 +68,5 @@ pub use join_token::{JoinToken, JoinTokenParseError};
 pub use quic_config::{
     BULK_DIAL_TIMEOUT, BULK_IDLE, BULK_KEEP_ALIVE, CONSENSUS_DIAL_TIMEOUT, CONSENSUS_IDLE, CONSENSUS_KEEP_ALIVE,
 };
-pub use stream::{RecvStream, SendStream, SessionStreamError};
+pub use stream::{PeerLinkStreamError, RecvStream, SendStream};
 pub use tls::TlsConfigBuildError;

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 /// The role of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PeerRole {
+pub enum PeerMembershipRole {
     /// Runs VMs and votes.
     Member,
     /// Votes, and runs nothing.
     Witness,
 }
 
-impl PeerRole {
+impl PeerMembershipRole {
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Member => "member",
@@ -27,7 +27,7 @@ impl PeerRole {
     }
 }
 
-impl fmt::Display for PeerRole {
+impl fmt::Display for PeerMembershipRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -47,10 +47,10 @@ pub enum AllowedPeerRoles {
 impl AllowedPeerRoles {
     /// True if a node of this role has the permission.
     #[must_use]
-    pub const fn allows(self, role: PeerRole) -> bool {
+    pub const fn allows(self, role: PeerMembershipRole) -> bool {
         match (self, role) {
-            (Self::None, _) | (Self::Members, PeerRole::Witness) => false,
-            (Self::Members, PeerRole::Member) | (Self::All, _) => true,
+            (Self::None, _) | (Self::Members, PeerMembershipRole::Witness) => false,
+            (Self::Members, PeerMembershipRole::Member) | (Self::All, _) => true,
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     error::{RpcCallError, RpcNotSentReason, RpcUnknownOutcomeReason},
     framing::{self, RpcResponse, RpcResponseReadError},
     service_trait::TrafficClass,
-    stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
+    stream::{self, DEADLINE, PeerLinkStreamError, RecvStream, SendStream},
 };
 
 impl QuicEndpoint {
@@ -74,7 +74,7 @@ impl QuicEndpoint {
                 Err(_) => return Err(RpcNotSentReason::Deadline(deadline)),
             }
         }
-        Err(RpcNotSentReason::Lost(lost.unwrap_or(SessionStreamError::Closed)))
+        Err(RpcNotSentReason::Lost(lost.unwrap_or(PeerLinkStreamError::Closed)))
     }
 }
 
@@ -82,11 +82,11 @@ async fn request(
     connection: &quinn::Connection,
     opening: RpcRequestHeader,
     body: Bytes,
-) -> Result<(SendStream, RecvStream), SessionStreamError> {
+) -> Result<(SendStream, RecvStream), PeerLinkStreamError> {
     let (mut send, recv) = stream::wrap(connection.open_bi().await?);
     match framing::write_request(&mut send, opening, body).await {
         // The receiver does not want the rest; its answer has the reason.
-        Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}
+        Ok(()) | Err(PeerLinkStreamError::Abandoned(_)) => {}
         Err(error) => return Err(error),
     }
     // Fails only if the receiver has stopped the stream, as above.

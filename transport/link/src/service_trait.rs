@@ -12,7 +12,7 @@ use pollux_wire::{
 };
 
 use crate::{
-    peer_role::{AllowedPeerRoles, PeerRole},
+    peer_role::{AllowedPeerRoles, PeerMembershipRole},
     stream::{RecvStream, SendStream},
 };
 
@@ -32,7 +32,7 @@ pub struct VerifiedPeer {
     /// The node.
     pub node: NodeId,
     /// Its role.
-    pub role: PeerRole,
+    pub role: PeerMembershipRole,
     /// The source address of this connection; the node may listen on another one.
     pub address: SocketAddr,
 }

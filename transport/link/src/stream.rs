@@ -17,7 +17,7 @@ pub(crate) const DEADLINE: u32 = 2;
 
 /// A stream failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SessionStreamError {
+pub enum PeerLinkStreamError {
     /// The other side reset its half, or told this side to stop.
     #[error("the peer aborted the stream (code {0})")]
     Abandoned(u64),
@@ -32,13 +32,13 @@ pub enum SessionStreamError {
     Closed,
 }
 
-impl From<quinn::ConnectionError> for SessionStreamError {
+impl From<quinn::ConnectionError> for PeerLinkStreamError {
     fn from(error: quinn::ConnectionError) -> Self {
         Self::Lost(error.to_string())
     }
 }
 
-impl From<quinn::WriteError> for SessionStreamError {
+impl From<quinn::WriteError> for PeerLinkStreamError {
     fn from(error: quinn::WriteError) -> Self {
         match error {
             quinn::WriteError::Stopped(code) => Self::Abandoned(code.into_inner()),
@@ -48,7 +48,7 @@ impl From<quinn::WriteError> for SessionStreamError {
     }
 }
 
-impl From<quinn::ReadError> for SessionStreamError {
+impl From<quinn::ReadError> for PeerLinkStreamError {
     fn from(error: quinn::ReadError) -> Self {
         match error {
             quinn::ReadError::Reset(code) => Self::Abandoned(code.into_inner()),
@@ -60,7 +60,7 @@ impl From<quinn::ReadError> for SessionStreamError {
     }
 }
 
-impl From<quinn::ReadExactError> for SessionStreamError {
+impl From<quinn::ReadExactError> for PeerLinkStreamError {
     fn from(error: quinn::ReadExactError) -> Self {
         match error {
             quinn::ReadExactError::FinishedEarly(_) => Self::Ended,
@@ -86,7 +86,7 @@ impl SendStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn send(&mut self, bytes: Bytes) -> Result<(), SessionStreamError> {
+    pub async fn send(&mut self, bytes: Bytes) -> Result<(), PeerLinkStreamError> {
         Ok(self.inner.write_chunk(bytes).await?)
     }
 
@@ -99,7 +99,7 @@ impl SendStream {
         &mut self,
         context: &mut Context<'_>,
         chunks: &mut [Bytes],
-    ) -> Poll<Result<usize, SessionStreamError>> {
+    ) -> Poll<Result<usize, PeerLinkStreamError>> {
         // The future keeps its state in the stream and the chunks, so it can be recreated for each poll.
         let sending = std::pin::pin!(self.inner.write_chunks(chunks));
         sending.poll(context).map(|written| Ok(written?.chunks))
@@ -109,7 +109,7 @@ impl SendStream {
     ///
     /// # Errors
     /// As [`Self::send`].
-    pub async fn write_all(&mut self, bytes: &[u8]) -> Result<(), SessionStreamError> {
+    pub async fn write_all(&mut self, bytes: &[u8]) -> Result<(), PeerLinkStreamError> {
         Ok(self.inner.write_all(bytes).await?)
     }
 
@@ -117,9 +117,9 @@ impl SendStream {
     ///
     /// # Errors
     /// If the stream is already closed on this side.
-    pub fn finish(&mut self) -> Result<(), SessionStreamError> {
+    pub fn finish(&mut self) -> Result<(), PeerLinkStreamError> {
         self.ended = true;
-        self.inner.finish().map_err(|_| SessionStreamError::Closed)
+        self.inner.finish().map_err(|_| PeerLinkStreamError::Closed)
     }
 
     /// Waits until the peer's transport has received everything up to the end, or has abandoned the stream. It has no
@@ -127,12 +127,12 @@ impl SendStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn wait_delivered(&mut self) -> Result<(), SessionStreamError> {
+    pub async fn wait_delivered(&mut self) -> Result<(), PeerLinkStreamError> {
         match self.inner.stopped().await {
             Ok(None) => Ok(()),
-            Ok(Some(code)) => Err(SessionStreamError::Abandoned(code.into_inner())),
-            Err(quinn::StoppedError::ConnectionLost(reason)) => Err(SessionStreamError::Lost(reason.to_string())),
-            Err(quinn::StoppedError::ZeroRttRejected) => Err(SessionStreamError::Closed),
+            Ok(Some(code)) => Err(PeerLinkStreamError::Abandoned(code.into_inner())),
+            Err(quinn::StoppedError::ConnectionLost(reason)) => Err(PeerLinkStreamError::Lost(reason.to_string())),
+            Err(quinn::StoppedError::ZeroRttRejected) => Err(PeerLinkStreamError::Closed),
         }
     }
 
@@ -182,8 +182,8 @@ impl RecvStream {
     /// Fills the buffer.
     ///
     /// # Errors
-    /// [`SessionStreamError::Ended`] when the stream ends first, also when it ends before the first byte.
-    pub async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), SessionStreamError> {
+    /// [`PeerLinkStreamError::Ended`] when the stream ends first, also when it ends before the first byte.
+    pub async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), PeerLinkStreamError> {
         Ok(self.inner.read_exact(buffer).await?)
     }
 
@@ -191,7 +191,7 @@ impl RecvStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn read_chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, SessionStreamError> {
+    pub async fn read_chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, PeerLinkStreamError> {
         Ok(self.inner.read_chunk(bytes_max, true).await?.map(|chunk| chunk.bytes))
     }
 
@@ -203,7 +203,7 @@ impl RecvStream {
         &mut self,
         context: &mut Context<'_>,
         bytes_max: usize,
-    ) -> Poll<Result<Option<Bytes>, SessionStreamError>> {
+    ) -> Poll<Result<Option<Bytes>, PeerLinkStreamError>> {
         // The future keeps its state in the stream, so it can be recreated for each poll.
         let reading = std::pin::pin!(self.inner.read_chunk(bytes_max, true));
         reading.poll(context).map(|chunk| Ok(chunk?.map(|chunk| chunk.bytes)))

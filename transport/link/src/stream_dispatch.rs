@@ -19,7 +19,7 @@ use crate::{
     framing::{self, RpcResponse},
     peer_role::AllowedPeerRoles,
     service_trait::{RpcErrorReply, TrafficClass, VerifiedPeer},
-    stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
+    stream::{self, DEADLINE, PeerLinkStreamError, RecvStream, SendStream},
 };
 
 /// Timeout for a stream's header, which should arrive immediately.
@@ -61,8 +61,8 @@ impl InboundConnection {
     async fn stream(&self, mut send: SendStream, mut recv: RecvStream) {
         let opening = match timeout(HEADER_TIMEOUT, framing::read_request_header(&mut recv)).await {
             Ok(Ok(Some(opening))) => opening,
-            Ok(Err(SessionStreamError::Lost(_) | SessionStreamError::Abandoned(_))) => return,
-            Ok(Ok(None) | Err(SessionStreamError::Ended | SessionStreamError::Closed)) | Err(_) => {
+            Ok(Err(PeerLinkStreamError::Lost(_) | PeerLinkStreamError::Abandoned(_))) => return,
+            Ok(Ok(None) | Err(PeerLinkStreamError::Ended | PeerLinkStreamError::Closed)) | Err(_) => {
                 self.shared.counters.malformed.increment();
                 tracing::warn!(node = %self.peer.node, "a stream does not begin with a header");
                 return;

@@ -103,7 +103,7 @@ impl TlsConfigs {
     /// The configuration for one dial. A rejected certificate is left in `record`.
     pub(crate) fn client(&self, record: RejectionSlot) -> Result<QuicClientConfig, TlsConfigBuildError> {
         let mut config = self.client.clone();
-        let trust = ServerTrust::ClusterCa(self.verifier.clone());
+        let trust = QuicServerTrustAnchor::ClusterCa(self.verifier.clone());
         let verifier = RecordingServerCertVerifier { trust, provider: config.crypto_provider().clone(), record };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
         QuicClientConfig::try_from(config).map_err(TlsConfigBuildError::from)
@@ -120,7 +120,7 @@ pub(crate) fn join_config(
     record: RejectionSlot,
 ) -> Result<QuicClientConfig, TlsConfigBuildError> {
     let provider = provider();
-    let trust = ServerTrust::PinnedCa(authority);
+    let trust = QuicServerTrustAnchor::PinnedCa(authority);
     let verifier = RecordingServerCertVerifier { trust, provider: provider.clone(), record };
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -144,7 +144,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 #[derive(Debug)]
-enum ServerTrust {
+enum QuicServerTrustAnchor {
     /// The server has a certificate for its name from this node's CA.
     ClusterCa(Arc<WebPkiServerVerifier>),
     /// The server's chain ends in the CA that the token names. Its name does not matter: a joiner knows only the
@@ -155,7 +155,7 @@ enum ServerTrust {
 /// Verifies a server's certificate, and records it if it is rejected.
 #[derive(Debug)]
 struct RecordingServerCertVerifier {
-    trust: ServerTrust,
+    trust: QuicServerTrustAnchor,
     provider: Arc<CryptoProvider>,
     record: RejectionSlot,
 }
@@ -191,8 +191,10 @@ impl ServerCertVerifier for RecordingServerCertVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verified = match &self.trust {
-            ServerTrust::ClusterCa(webpki) => webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now),
-            ServerTrust::PinnedCa(pinned) => self.verify_pinned(*pinned, end_entity, intermediates, now),
+            QuicServerTrustAnchor::ClusterCa(webpki) => {
+                webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now)
+            }
+            QuicServerTrustAnchor::PinnedCa(pinned) => self.verify_pinned(*pinned, end_entity, intermediates, now),
         };
         verified.inspect_err(|error| {
             let claims = CertificateClaims::read(end_entity).ok();

@@ -110,7 +110,7 @@ pub struct PageFrameHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawPageFrameHeader {
+struct PageFrameHeaderLayout {
     magic: [u8; 4],
     format: u8,
     flags: u8,
@@ -127,14 +127,15 @@ struct RawPageFrameHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawPageRun {
+struct PageRunWireHeader {
     first: U64,
     pages: U32,
     kind: u8,
     zero: [u8; 3],
 }
 
-const _: () = assert!(size_of::<RawPageFrameHeader>() == HEADER_BYTES && size_of::<RawPageRun>() == RUN_BYTES);
+const _: () =
+    assert!(size_of::<PageFrameHeaderLayout>() == HEADER_BYTES && size_of::<PageRunWireHeader>() == RUN_BYTES);
 
 impl PageFrameHeader {
     /// Parses a header.
@@ -142,7 +143,7 @@ impl PageFrameHeader {
     /// # Errors
     /// If it is malformed, or announces more than the limits permit.
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, PageFrameError> {
-        let raw: RawPageFrameHeader = zerocopy::transmute!(*bytes);
+        let raw: PageFrameHeaderLayout = zerocopy::transmute!(*bytes);
         if raw.magic != MAGIC || raw.format == 0 {
             return Err(PageFrameError::NotAFrame);
         }
@@ -180,7 +181,7 @@ impl PageFrameHeader {
     }
 }
 
-fn checksum(mut header: RawPageFrameHeader, body: &[u8]) -> u32 {
+fn checksum(mut header: PageFrameHeaderLayout, body: &[u8]) -> u32 {
     header.crc = U32::ZERO;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(header.as_bytes());
@@ -192,7 +193,7 @@ fn checksum(mut header: RawPageFrameHeader, body: &[u8]) -> u32 {
 #[cfg(any(test, feature = "fuzzing"))]
 #[must_use]
 pub fn with_checksum(header: &[u8; HEADER_BYTES], body: &[u8]) -> [u8; HEADER_BYTES] {
-    let mut header: RawPageFrameHeader = zerocopy::transmute!(*header);
+    let mut header: PageFrameHeaderLayout = zerocopy::transmute!(*header);
     header.crc = U32::new(checksum(header, body));
     zerocopy::transmute!(header)
 }

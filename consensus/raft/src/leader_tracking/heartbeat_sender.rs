@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     consensus::Consensus,
-    election_state::RaftCoreState,
+    election_state::PolledRaftElectionState,
     leader_tracking::has_quorum_contact,
     liveness::HEARTBEAT_INTERVAL_MS,
     rpc_messages::{Heartbeat, HeartbeatRequest},
@@ -59,14 +59,16 @@ fn quorum_replies_late(consensus: &Consensus, term: u64) -> bool {
     let reporting = health.iter().filter(|it| it.silent_ms <= 2 * HEARTBEAT_INTERVAL_MS && it.node != consensus.node());
     let reporting: BTreeSet<u64> = reporting.map(|it| it.node.0).collect();
     let core = consensus.core().borrow().clone();
-    matches!(&core, RaftCoreState::Known(election) if election.is_majority(&reporting))
+    matches!(&core, PolledRaftElectionState::Known(election) if election.is_majority(&reporting))
 }
 
 /// True if a majority replies in time to an RPC that needs no disk I/O. Then their disks are slow, and another leader
 /// would do no better.
 async fn has_low_latency(consensus: &Consensus) -> bool {
     let core = consensus.core().borrow().clone();
-    let (RaftCoreState::Known(election), Some(incarnation)) = (core, consensus.incarnation()) else { return true };
+    let (PolledRaftElectionState::Known(election), Some(incarnation)) = (core, consensus.incarnation()) else {
+        return true;
+    };
     let (me, heartbeat) = (consensus.node().0, HeartbeatRequest { incarnation, log: consensus.log_health() });
     let answers = async |voter| {
         let reply =

@@ -57,7 +57,7 @@ pub enum RaftStoreLocation {
         /// The id of the store that this node has had since its first start. Only a node that never had one gets a new
         /// one: a node that forgot its votes and acknowledgements must not vote again under the same name (safety rule
         /// 19).
-        known: Option<StoreId>,
+        known: Option<RaftStoreId>,
     },
     /// Memory that outlives the node, for simulations. Commits run in place, because a simulation has a single thread.
     Memory(Arc<SimulatedLogDisk>),
@@ -65,20 +65,20 @@ pub enum RaftStoreLocation {
 
 /// Identifies a store, from its creation on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreId([u8; 16]);
+pub struct RaftStoreId([u8; 16]);
 
-impl StoreId {
+impl RaftStoreId {
     /// For the memory of simulations, which is never replaced.
     const IN_MEMORY: Self = Self([0; 16]);
 }
 
-impl fmt::Display for StoreId {
+impl fmt::Display for RaftStoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", u128::from_be_bytes(self.0))
     }
 }
 
-impl FromStr for StoreId {
+impl FromStr for RaftStoreId {
     type Err = ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, ParseIntError> {
@@ -194,7 +194,7 @@ pub(crate) struct RaftLogDatabase {
     /// The newest committed log id, written with the next change or when closing. It only saves a restarted node the
     /// wait until the leader repeats it, so it is not worth a sync of its own.
     committed: Mutex<Option<LogId>>,
-    id: StoreId,
+    id: RaftStoreId,
     /// The node's injected faults.
     faults: OnceLock<Arc<LogFaultInjector>>,
 }
@@ -224,7 +224,7 @@ impl RaftLogDatabase {
                 let reserve = Arc::new(RaftLogSpaceReserve::new(path));
                 let backend = PreallocatedRaftLogFile::open(&file, reserve)?;
                 let database = builder().create_with_backend(backend).map_err(|error| open_failed(&name, &error))?;
-                let id = prepare(&database, &name, StoreId(rand::random()))?;
+                let id = prepare(&database, &name, RaftStoreId(rand::random()))?;
                 if known.is_some_and(|known| known != id) {
                     return Err(RaftStoreError::WrongStore { name, found: "it has a different ID" });
                 }
@@ -236,7 +236,7 @@ impl RaftLogDatabase {
                 let name = "in memory";
                 let database =
                     builder().create_with_backend(disk.attach()).map_err(|error| open_failed(name, &error))?;
-                let id = prepare(&database, name, StoreId::IN_MEMORY)?;
+                let id = prepare(&database, name, RaftStoreId::IN_MEMORY)?;
                 (database, id)
             }
         };
@@ -259,7 +259,7 @@ impl RaftLogDatabase {
     }
 
     /// The id of this store.
-    pub(crate) fn id(&self) -> StoreId {
+    pub(crate) fn id(&self) -> RaftStoreId {
         self.id
     }
 
@@ -401,7 +401,7 @@ impl RaftLogDatabase {
 }
 
 /// Creates the tables if they are missing, and reads the store's id; a new store gets `new_id`.
-fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, RaftStoreError> {
+fn prepare(database: &Database, name: &str, new_id: RaftStoreId) -> Result<RaftStoreId, RaftStoreError> {
     const WHAT: &str = "preparing the log's tables";
     let transaction = database.begin_write().map_err(|error| io(WHAT, error))?;
     let (format, id) = {
@@ -431,7 +431,7 @@ fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, 
     }
     transaction.commit().map_err(|error| io(WHAT, error))?;
     let malformed = |_| RaftStoreError::Io { what: WHAT, reason: "its identity is malformed".to_owned() };
-    <[u8; 16]>::try_from(id).map(StoreId).map_err(malformed)
+    <[u8; 16]>::try_from(id).map(RaftStoreId).map_err(malformed)
 }
 
 fn write(

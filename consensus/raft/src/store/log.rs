@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     openraft_types::{Entry, LogId, StorageError, TypeConfig, Vote},
-    propose::InFlightProposals,
+    propose::ProposalAppendTracker,
 };
 
 /// Maximum size of the entries in one message to a follower, in bytes; a single entry is sent whatever its size.
@@ -37,7 +37,7 @@ const REPLICATION_BYTES_MAX: usize = 256 << 10;
 pub(crate) struct RaftLogStore {
     disk: Arc<RaftLogDatabase>,
     writer: RaftStoreWriter,
-    in_flight: Arc<InFlightProposals>,
+    in_flight: Arc<ProposalAppendTracker>,
     /// The last entry, purged ones included. Kept in memory because the disk may not answer.
     last: Arc<Mutex<Option<LogId>>>,
 }
@@ -46,7 +46,7 @@ impl RaftLogStore {
     pub(super) fn load(
         disk: Arc<RaftLogDatabase>,
         writer: RaftStoreWriter,
-        in_flight: Arc<InFlightProposals>,
+        in_flight: Arc<ProposalAppendTracker>,
     ) -> Result<Self, RaftStoreError> {
         let last = Arc::new(Mutex::new(last(&disk)?));
         Ok(Self { disk, writer, in_flight, last })

@@ -38,7 +38,7 @@ use self::{
 };
 use crate::{
     encoding::{RaftCodecError, STORED},
-    propose::InFlightProposals,
+    propose::ProposalAppendTracker,
 };
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
@@ -68,7 +68,7 @@ pub(crate) async fn open(
     store: &RaftStoreLocation,
     mode: RaftStoreOpenMode,
     rules: ApplySafetyChecks,
-    in_flight: Arc<InFlightProposals>,
+    in_flight: Arc<ProposalAppendTracker>,
     view: Arc<watch::Sender<AppliedState>>,
 ) -> Result<OpenedRaftStore, RaftStoreError> {
     let disk = match store {

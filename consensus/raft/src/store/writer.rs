@@ -41,12 +41,12 @@ pub(crate) enum RaftStoreWriterRequest {
 pub(crate) struct DiskCommitTimer(Mutex<Option<Instant>>);
 
 /// Marks a commit as in progress until dropped.
-struct DiskCommitTimerGuard<'a>(&'a DiskCommitTimer);
+struct RaftStoreCommitTimerGuard<'a>(&'a DiskCommitTimer);
 
 impl DiskCommitTimer {
-    fn begin(&self) -> DiskCommitTimerGuard<'_> {
+    fn begin(&self) -> RaftStoreCommitTimerGuard<'_> {
         self.set(Some(Instant::now()));
-        DiskCommitTimerGuard(self)
+        RaftStoreCommitTimerGuard(self)
     }
 
     fn set(&self, since: Option<Instant>) {
@@ -59,7 +59,7 @@ impl DiskCommitTimer {
     }
 }
 
-impl Drop for DiskCommitTimerGuard<'_> {
+impl Drop for RaftStoreCommitTimerGuard<'_> {
     fn drop(&mut self) {
         self.0.set(None);
     }

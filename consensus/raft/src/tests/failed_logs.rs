@@ -27,7 +27,8 @@ async fn wait_for_log_health(cluster: &InMemoryRaftCluster, node: u64, fails: bo
 async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     assert!(is_leader(&cluster.node(1)));
-    let start = Command::StartIncarnation { after: Incarnation(0), address: address(1), facts: HostInfo::default() };
+    let start =
+        Command::StartIncarnation { after: Incarnation(0), address: address(1), facts: HostCapabilities::default() };
     cluster.propose(1, start).await;
     let vm = run_a_vm(&mut cluster, 1).await;
 

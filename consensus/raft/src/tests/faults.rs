@@ -102,7 +102,7 @@ async fn minority_never_commits_and_reports_unknown_outcomes() {
     assert_ne!(new_leader, leader);
     cluster.network.heal();
     let settled = cluster.node(1).propose(token(42, leader), SOON).await.unwrap();
-    assert_eq!(settled.outcome, Outcome::Done);
+    assert_eq!(settled.outcome, ApplyOutcome::Done);
 
     // A follower whose requests were never sent reports a definite failure.
     let new_leader = cluster.wait_for_leader_among(&[2, 3]).await;
@@ -140,7 +140,7 @@ async fn proposal_is_retried_after_lost_reply() {
 
     let applied = cluster.add_token(2, 42).await;
 
-    assert_eq!(applied.outcome, Outcome::Done, "a retry does not conflict with its earlier attempt");
+    assert_eq!(applied.outcome, ApplyOutcome::Done, "a retry does not conflict with its earlier attempt");
 }
 
 #[tokio::test(start_paused = true)]

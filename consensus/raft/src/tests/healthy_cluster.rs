@@ -16,7 +16,7 @@ async fn joined_nodes_replicate_and_can_propose() {
 
     let applied = cluster.add_token(3, 42).await;
 
-    assert_eq!(applied.outcome, Outcome::Done);
+    assert_eq!(applied.outcome, ApplyOutcome::Done);
     for node in 1..=3 {
         wait_for_view(&cluster.node(node), |view| view.applied >= applied.index).await;
         assert!(cluster.node(node).watch().borrow().state.tokens.contains_key(&hash(42)));
@@ -60,8 +60,8 @@ async fn proposals_are_idempotent_by_id() {
     let first = cluster.add_token(2, 42).await;
     let again = cluster.add_token(2, 42).await;
 
-    assert_eq!(first.outcome, Outcome::Done);
-    assert_eq!(again.outcome, Outcome::Done, "a second token with this hash would be refused");
+    assert_eq!(first.outcome, ApplyOutcome::Done);
+    assert_eq!(again.outcome, ApplyOutcome::Done, "a second token with this hash would be refused");
     assert!(again.index == first.index);
 }
 
@@ -70,8 +70,8 @@ async fn bootstrap_repeats_only_with_the_same_proposal() {
     let cluster = InMemoryRaftCluster::bootstrap(RaftLogRetention::default()).await;
     let first = cluster.node(1);
 
-    assert_eq!(first.bootstrap(bootstrap(1), SOON).await.unwrap().outcome, Outcome::Joined(NodeId(1)));
-    assert!(matches!(first.bootstrap(bootstrap(2), SOON).await.unwrap().outcome, Outcome::Refused(_)));
+    assert_eq!(first.bootstrap(bootstrap(1), SOON).await.unwrap().outcome, ApplyOutcome::Joined(NodeId(1)));
+    assert!(matches!(first.bootstrap(bootstrap(2), SOON).await.unwrap().outcome, ApplyOutcome::Refused(_)));
 }
 
 #[tokio::test(start_paused = true)]

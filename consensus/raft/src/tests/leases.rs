@@ -18,7 +18,7 @@ async fn cluster() -> (InMemoryRaftCluster, pollux_state::id::VmId) {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     for node in 1..=3 {
         let after = Incarnation(u64::from(node != 1));
-        let facts = HostInfo::default().with_level(LEVEL);
+        let facts = HostCapabilities::default().with_level(LEVEL);
         cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
     }
     // Claimed in the new incarnation.
@@ -41,9 +41,9 @@ fn restart(vm: pollux_state::id::VmId, expect: u64) -> Command {
 async fn vm_restarts_elsewhere_only_after_lease_expiry() {
     let (mut cluster, vm) = cluster().await;
     let protect = VmCommand::Protect { vm, protection: Protection::Restart, terms: LockstepPolicy::default() };
-    assert_eq!(cluster.propose(1, protect.into()).await.outcome, Outcome::Done);
+    assert_eq!(cluster.propose(1, protect.into()).await.outcome, ApplyOutcome::Done);
     let leased = VmCommand::Leased { vm, expect: Generation(1), incarnation: Incarnation(2) };
-    assert_eq!(cluster.propose(3, leased.into()).await.outcome, Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.propose(3, leased.into()).await.outcome, ApplyOutcome::Owned(Generation(1)));
 
     let asked = cluster.node(3).renew_leases(vec![(vm, Generation(1)), (vm, Generation(2))], SOON).await;
     assert_eq!(asked, Ok(vec![vm]), "only at the generation at which it runs");
@@ -53,7 +53,7 @@ async fn vm_restarts_elsewhere_only_after_lease_expiry() {
 
     // Retried until the lease expires.
     let applied = cluster.node(1).propose(proposal(901, NodeId(1), restart(vm, 1)), LEASE).await.unwrap();
-    assert_eq!(applied.outcome, Outcome::Owned(Generation(2)));
+    assert_eq!(applied.outcome, ApplyOutcome::Owned(Generation(2)));
     let state = cluster.node(1).watch().borrow().state.clone();
     assert!(matches!(state.vms[&vm].phase, VmOwnershipPhase::Stopped { .. }) && state.vms[&vm].home == NodeId(2));
     let waited_ms = state.failovers.outages[&vm].silence.decided_ms;

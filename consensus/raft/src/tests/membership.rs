@@ -9,7 +9,8 @@ use pollux_state::{
 
 use super::*;
 use crate::{
-    NodeRemovalNotice, node_removal::LeaderProposalVeto, openraft_types::RaftMember, rpc_messages::LivenessReply,
+    OwnNodeRemovalEvidence, node_removal::LeaderProposalVeto, openraft_types::RaftMember,
+    rpc_messages::AllNodesLivenessReply,
 };
 
 /// Longer than the timeout after which an unresponsive voter is replaced.
@@ -56,10 +57,10 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         priority: VmPlacementPriority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
-    let Outcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
+    let ApplyOutcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
     let incarnation = cluster.node(owner).watch().borrow().state.nodes[&NodeId(owner)].incarnation;
     let claim = Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation });
-    assert_eq!(cluster.propose(owner, claim).await.outcome, Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.propose(owner, claim).await.outcome, ApplyOutcome::Owned(Generation(1)));
     vm
 }
 
@@ -133,7 +134,7 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
     let gone = cluster.node(3);
     let removed = async { (gone.wait_for_removal().await, gone.wait_for_demotion(LONG).await) };
     let (learned, demoted) = tokio::join!(removed, cluster.propose(2, remove(3, 1))).0;
-    assert_eq!((learned, demoted), (NodeRemovalNotice::Committed, true));
+    assert_eq!((learned, demoted), (OwnNodeRemovalEvidence::Committed, true));
     wait_for_voter_set(&cluster, 1, &[1, 2, 4]).await;
     let dropped = async || !cluster.node(1).status().learners.contains(&NodeId(3));
     poll_until(LONG, 100, dropped).await.expect("it was never dropped");
@@ -147,7 +148,8 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
         cluster.start(node).await;
     }
     cluster.node(1).linearizable(LONG).await.unwrap();
-    let start = Command::StartIncarnation { after: Incarnation(1), address: address(3), facts: HostInfo::default() };
+    let start =
+        Command::StartIncarnation { after: Incarnation(1), address: address(3), facts: HostCapabilities::default() };
     let refused = cluster.try_propose(3, 900, start.clone()).await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{refused:?}");
     let forged =
@@ -174,7 +176,7 @@ async fn node_removed_while_partitioned_learns_it_from_peers() {
 
     cluster.network.heal();
     let notice = timeout(LONG, evicted.wait_for_removal()).await.expect("it was never notified");
-    assert!(matches!(notice, NodeRemovalNotice::RejectedByPeer(_)), "{notice:?}");
+    assert!(matches!(notice, OwnNodeRemovalEvidence::RejectedByPeer(_)), "{notice:?}");
     assert!(!evicted.watch().borrow().state.is_removed(NodeId(3)), "the log does not reach it any more");
 }
 
@@ -186,7 +188,7 @@ async fn cluster_survives_leader_removal() {
         // Until the others have the log.
         tokio::time::sleep(SOON).await;
         let removed = cluster.propose(1, remove(1, 2)).await;
-        assert_eq!(removed.outcome, Outcome::Done);
+        assert_eq!(removed.outcome, ApplyOutcome::Done);
         let demoted = cluster.node(1).wait_for_demotion(LONG).await;
         assert!(demoted, "of {size}, it still votes: {:?}", cluster.node(1).status());
 
@@ -216,7 +218,7 @@ async fn removal_that_breaks_quorum_is_refused() {
     assert_refused(&cluster.try_propose(1, 900, remove(1, 2)).await, "would have no quorum");
     assert!(!cluster.node(1).watch().borrow().state.is_removed(NodeId(1)));
 
-    assert_eq!(cluster.try_propose(1, 901, remove(2, 1)).await.unwrap(), Outcome::Done, "the dead one may go");
+    assert_eq!(cluster.try_propose(1, 901, remove(2, 1)).await.unwrap(), ApplyOutcome::Done, "the dead one may go");
 }
 
 /// Either of the two may be removed, but not both.
@@ -227,7 +229,7 @@ async fn concurrent_removals_cannot_break_quorum() {
     tokio::time::sleep(SOON).await;
 
     let both = tokio::join!(cluster.try_propose(1, 900, remove(1, 3)), cluster.try_propose(1, 901, remove(2, 3)));
-    let done = [&both.0, &both.1].into_iter().filter(|outcome| matches!(outcome, Ok(Outcome::Done))).count();
+    let done = [&both.0, &both.1].into_iter().filter(|outcome| matches!(outcome, Ok(ApplyOutcome::Done))).count();
     assert_eq!(done, 1, "{both:?}");
 }
 
@@ -241,7 +243,7 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
     assert_refused(&alive, "n3");
     assert_refused(&alive, "is alive");
     let busy = cluster.propose(1, remove(3, 1)).await.outcome;
-    assert!(matches!(&busy, Outcome::Refused(why) if why.to_string().contains("VM web")), "{busy:?}");
+    assert!(matches!(&busy, ApplyOutcome::Refused(why) if why.to_string().contains("VM web")), "{busy:?}");
 
     let lost = Command::RemoveNode { node: NodeId(2), after: Incarnation(1), heir: NodeId(1), lost: true };
     assert_refused(&cluster.try_propose(1, 899, lost).await, "is alive");
@@ -256,8 +258,8 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
     assert_refused(&cluster.try_propose(2, 902, release.clone()).await, "try again in");
 
     tokio::time::sleep(Duration::from_millis(3_000)).await;
-    assert_eq!(cluster.try_propose(2, 903, release).await.unwrap(), Outcome::Owned(Generation(2)));
-    assert_eq!(cluster.propose(1, remove(3, 1)).await.outcome, Outcome::Done);
+    assert_eq!(cluster.try_propose(2, 903, release).await.unwrap(), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.propose(1, remove(3, 1)).await.outcome, ApplyOutcome::Done);
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,7 +277,7 @@ async fn data_is_abandoned_only_while_its_host_is_lost() {
     tokio::time::sleep(Duration::from_millis(LOST_AFTER_MS - 2_000)).await;
     assert_refused(&give_up(901).await, "try again in");
     tokio::time::sleep(Duration::from_millis(3_000)).await;
-    assert_eq!(give_up(902).await.unwrap().outcome, Outcome::Done);
+    assert_eq!(give_up(902).await.unwrap().outcome, ApplyOutcome::Done);
 
     // It returns between two steps.
     cluster.start(3).await.linearizable(LONG).await.unwrap();
@@ -301,12 +303,12 @@ async fn detector_from_earlier_term_declares_no_node_lost() {
     leader.heartbeats().set_stale_detector(term - 1, (1..=3).map(NodeId));
 
     let reply = leader.local_liveness(SOON).await;
-    assert!(matches!(&reply, LivenessReply::NotNow { .. }), "{reply:?}");
+    assert!(matches!(&reply, AllNodesLivenessReply::NotNow { .. }), "{reply:?}");
     assert_refused(&cluster.try_propose(1, 900, release_lost(vm)).await, "is alive");
 
     // Control: the same detector in the current term.
     leader.heartbeats().set_stale_detector(term, (1..=3).map(NodeId));
-    assert_eq!(cluster.try_propose(1, 901, release_lost(vm)).await.unwrap(), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.try_propose(1, 901, release_lost(vm)).await.unwrap(), ApplyOutcome::Owned(Generation(2)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,9 +13,9 @@ mod snapshots;
 use std::{sync::Arc, time::Duration};
 
 use pollux_state::{
-    AppliedEntry, Command, Outcome, Proposal,
+    AppliedEntry, ApplyOutcome, Command, Proposal,
     id::{ClusterId, Incarnation, NodeId, OpId},
-    node::HostInfo,
+    node::HostCapabilities,
 };
 use tokio::time::{error::Elapsed, timeout};
 
@@ -74,7 +74,7 @@ impl InMemoryRaftCluster {
         cluster.disks.push(Arc::default());
         let first = cluster.start(1).await;
         let applied = first.bootstrap(bootstrap(1), SOON).await.unwrap();
-        assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
+        assert_eq!(applied.outcome, ApplyOutcome::Joined(NodeId(1)));
         cluster
     }
 
@@ -119,11 +119,11 @@ impl InMemoryRaftCluster {
         let add = Command::AddToken { secret_hash, node_name: name.clone(), expires: 1 << 40, witness: false };
         self.propose(1, add).await;
         let join = Command::Join { secret_hash, name, address: address(node), key: hash(node) };
-        assert_eq!(self.propose(1, join).await.outcome, Outcome::Joined(NodeId(node)));
+        assert_eq!(self.propose(1, join).await.outcome, ApplyOutcome::Joined(NodeId(node)));
         let consensus = self.start(node).await;
         let after = Incarnation(0);
-        let start = Command::StartIncarnation { after, address: address(node), facts: HostInfo::default() };
-        assert_eq!(self.propose(node, start).await.outcome, Outcome::Incarnation(Incarnation(1)));
+        let start = Command::StartIncarnation { after, address: address(node), facts: HostCapabilities::default() };
+        assert_eq!(self.propose(node, start).await.outcome, ApplyOutcome::Incarnation(Incarnation(1)));
         consensus
     }
 
@@ -133,7 +133,7 @@ impl InMemoryRaftCluster {
         consensus.propose(proposal(self.proposals, NodeId(by), command), SOON).await.unwrap()
     }
 
-    async fn try_propose(&self, by: u64, number: u64, command: Command) -> Result<Outcome, ProposeError> {
+    async fn try_propose(&self, by: u64, number: u64, command: Command) -> Result<ApplyOutcome, ProposeError> {
         Ok(self.node(by).propose(proposal(number, NodeId(by), command), SOON).await?.outcome)
     }
 

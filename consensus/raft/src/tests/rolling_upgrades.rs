@@ -19,10 +19,10 @@ async fn new_command_is_refused_until_all_nodes_support_it() {
     assert_eq!(cluster.node(1).status().last_log, last);
 
     for node in 1..=3 {
-        let (after, facts) = (Incarnation(u64::from(node != 1)), HostInfo::default().with_level(1));
+        let (after, facts) = (Incarnation(u64::from(node != 1)), HostCapabilities::default().with_level(1));
         cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
     }
     newer.linearizable(SOON).await.unwrap();
     let added = newer.propose(proposal(901, NodeId(2), pool()), SOON).await.unwrap();
-    assert!(matches!(added.outcome, Outcome::PoolAdded(_)), "{added:?}");
+    assert!(matches!(added.outcome, ApplyOutcome::PoolAdded(_)), "{added:?}");
 }

@@ -8,7 +8,7 @@ const SHORT: RaftLogRetention = RaftLogRetention { snapshot_after: 100, entries_
 async fn fill(cluster: &InMemoryRaftCluster, first: u64, count: u64) {
     for number in first..first + count {
         let outcome = cluster.node(1).propose(bootstrap(number), SOON).await.unwrap().outcome;
-        assert!(matches!(outcome, Outcome::Refused(_)));
+        assert!(matches!(outcome, ApplyOutcome::Refused(_)));
     }
 }
 
@@ -80,5 +80,5 @@ async fn leader_partitioned_during_removal_can_remove_again() {
     assert_eq!(cluster.wait_for_leader_among(&[1]).await, NodeId(1));
     cluster.network.heal();
     let removed = cluster.node(1).propose(proposal(901, NodeId(1), remove(5)), SOON).await;
-    assert_eq!(removed.map(|applied| applied.outcome), Ok(Outcome::Done));
+    assert_eq!(removed.map(|applied| applied.outcome), Ok(ApplyOutcome::Done));
 }

@@ -5,7 +5,7 @@ use alloc::format;
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     access::{AccessRole, User},
-    command::{AccessCommand, Outcome, Refusal},
+    command::{AccessCommand, ApplyOutcome, Refusal},
     limits::{CERTIFICATE_MAX, NAME_MAX, USERS_MAX},
     text_sanitizing::clip,
     validation::check_name,
@@ -58,11 +58,11 @@ impl LogEntryApplier<'_> {
                 if self.state.access.authority.is_empty() {
                     self.state.access.authority.clone_from(certificate);
                 }
-                return Ok(Outcome::Done);
+                return Ok(ApplyOutcome::Done);
             }
         };
         self.event(EventSubject::default(), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     fn user_mut(&mut self, name: &str) -> Result<&mut User, Refusal> {

@@ -4,8 +4,8 @@ use alloc::{collections::BTreeSet, format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
-    ha_settings::HaSettings,
+    command::{ApplyOutcome, Refusal},
+    ha_settings::HaRestartOverrides,
     id::{NodeId, VmId},
     limits::{AFFINITY_ENTRIES_MAX, HA_OVERRIDE_MS_MAX, NAME_MAX},
     text_sanitizing::sanitize,
@@ -16,7 +16,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn set_affinity(&mut self, id: VmId, placement: &AffinityRules) -> ApplyResult {
         self.check_affinity_rules(id, placement)?;
         self.vm_mut(id)?.placement = placement.clone();
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn check_affinity_rules(&self, id: VmId, placement: &AffinityRules) -> Result<(), Refusal> {
@@ -39,10 +39,10 @@ impl LogEntryApplier<'_> {
         if let Some(node) = self.state.nodes.get_mut(&id) {
             node.labels.clone_from(labels);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
-    pub(super) fn set_ha_settings(&mut self, healing: HaSettings) -> ApplyResult {
+    pub(super) fn set_ha_settings(&mut self, healing: HaRestartOverrides) -> ApplyResult {
         let at = self.proposal.at;
         let last = healing.paused_until.max(healing.despite_storm_until);
         if last > at.saturating_add(HA_OVERRIDE_MS_MAX) {
@@ -61,7 +61,7 @@ impl LogEntryApplier<'_> {
             "VMs of failed hosts are restarted elsewhere automatically".into()
         };
         self.event(EventSubject::default(), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 }
 

@@ -6,7 +6,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     UnixMs,
     chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, FaultInjectionPermission, FaultKind, InjectedFault},
-    command::{ChaosCommand, Outcome, Refusal},
+    command::{ApplyOutcome, ChaosCommand, Refusal},
     id::{NodeId, OpId, VmId},
     limits::NAME_MAX,
     text_sanitizing::{clip, list},
@@ -56,7 +56,7 @@ impl LogEntryApplier<'_> {
         let (nodes, kinds) = (nodes.clone(), kinds.clone());
         self.state.chaos.allow(FaultInjectionPermission { id, operator, since, until, nodes, kinds, left: count })?;
         self.event(EventSubject::default(), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     fn begin_fault(&mut self, permission: OpId, kind: FaultKind, ms: u64, vm: Option<VmId>) -> ApplyResult {
@@ -81,7 +81,7 @@ impl LogEntryApplier<'_> {
             None => format!("{node_name} is {description}"),
         };
         self.event(EventSubject { node: Some(node), vm, ..EventSubject::default() }, text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     fn end_fault(&mut self, id: OpId, failure: &str) -> ApplyResult {
@@ -89,7 +89,7 @@ impl LogEntryApplier<'_> {
         let (fault, name) = (self.state.chaos.end(id, node)?, self.node_name(node));
         if failure.is_empty() && fault.kind == FaultKind::KillVm {
             // The VM's own events say what became of it.
-            return Ok(Outcome::Done);
+            return Ok(ApplyOutcome::Done);
         }
         let text = if failure.is_empty() {
             format!("{name} is no longer {} due to an injected fault", fault.kind.state())
@@ -97,15 +97,15 @@ impl LogEntryApplier<'_> {
             format!("fault injection failed, {name} was not {}: {failure}", fault.kind.state())
         };
         self.event(EventSubject { node: Some(node), vm: fault.vm, ..EventSubject::default() }, text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
-    fn abort_faults(&mut self, operator: &str) -> Outcome {
+    fn abort_faults(&mut self, operator: &str) -> ApplyOutcome {
         let operator = clip(operator.trim(), NAME_MAX);
         let who = if operator.is_empty() { "a user" } else { operator.as_str() };
         let node = self.state.chaos.blocking_fault(self.proposal.at).map(|fault| fault.node);
         self.state.chaos.abort();
         self.event(EventSubject { node, ..EventSubject::default() }, format!("{who} aborted all injected faults"));
-        Outcome::Done
+        ApplyOutcome::Done
     }
 }

@@ -7,7 +7,7 @@ use super::{
     ApplyResult, EventSubject, LogEntryApplier, volume_holds::check_complete, volume_snapshots::check_writable,
 };
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::QUEUED_ATTACH_CHECK_SINCE,
     id::{Generation, VmId, VolumeId},
     limits::DISKS_MAX,
@@ -38,7 +38,7 @@ impl LogEntryApplier<'_> {
         volume.user = Some(vm_id);
         let generation = volume.bump_generation();
         self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> ApplyResult {
@@ -58,7 +58,7 @@ impl LogEntryApplier<'_> {
         volume.user = None;
         let generation = volume.bump_generation();
         self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Checks that the volume is attached to the VM, is not migrating with it, and holds neither firmware nor TPM

@@ -4,7 +4,7 @@ use alloc::format;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::VolumeId,
     vm::VmSpec,
     volume::Volume,
@@ -28,7 +28,7 @@ impl LogEntryApplier<'_> {
         let text = format!("volume {} now has the serial number {serial}", volume.name);
         self.volume_mut(id)?.serial = Some(serial.into());
         self.event(EventSubject::volume(id), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Checks that no two disks of this VM share a serial number.

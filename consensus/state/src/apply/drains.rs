@@ -8,7 +8,7 @@ use alloc::{format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::SUCCESSORS_SINCE,
     id::{NodeId, OpId},
     limits::DRAIN_EXEMPT_MAX,
@@ -62,7 +62,7 @@ impl LogEntryApplier<'_> {
             if let Some(NodeDrain { op, .. }) = before {
                 self.undrain(id, op);
             }
-            return Ok(Outcome::Done);
+            return Ok(ApplyOutcome::Done);
         };
         if let Some(op) = request.over {
             return self.time_out_drain(id, op);
@@ -86,7 +86,7 @@ impl LogEntryApplier<'_> {
             node.drain = Some(NodeDrain { op, since, wish: request });
         }
         self.event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
-        Ok(Outcome::Accepted(op))
+        Ok(ApplyOutcome::Accepted(op))
     }
 
     fn begin_drain(&mut self, node: NodeId, name: &str) -> Result<OpId, Refusal> {
@@ -138,7 +138,7 @@ impl LogEntryApplier<'_> {
         let text = format!("{} was not drained: {reason}", self.node_name(node));
         self.end_operation(op, OperationResult::Failed { reason });
         self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Ends the drains of nodes that have only VMs left that may stay.

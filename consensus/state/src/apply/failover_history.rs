@@ -10,7 +10,7 @@ use alloc::{format, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     failover_history::{CompletedFailover, FailoverKind, OutageBreakdown, PendingFailover},
     feature_level::{EXPOSURE_SINCE, FAILOVERS_SINCE, STORAGE_EXPOSURE_SINCE},
     id::VmId,
@@ -86,7 +86,7 @@ impl LogEntryApplier<'_> {
                 FailoverKind::Restart => self.state.failovers.restart = failover,
             }
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Updates the time that each VM has spent unprotected.

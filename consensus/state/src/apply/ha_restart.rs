@@ -19,7 +19,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     failover_history::{FailoverKind, MeasuredHaRestartDelays, PendingFailover},
     feature_level::MIGRATION_LEASES_SINCE,
     frozen_reason_texts::LEFT_SET,
@@ -82,7 +82,7 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_mut(id)?;
         vm.leased = vm.needs_lease();
         vm.taken = None;
-        Ok(Outcome::Owned(vm.generation))
+        Ok(ApplyOutcome::Owned(vm.generation))
     }
 
     /// The old host no longer runs the VM and never will: another node becomes its home and starts it.
@@ -140,7 +140,7 @@ impl LogEntryApplier<'_> {
         let what = if owned { format!("{host} stopped responding") } else { format!("{host} did not start it") };
         let about = EventSubject { node: Some(to), vm: Some(id), op: failed_migration, ..EventSubject::default() };
         self.event(about, format!("{what}: VM {name} is started on {location}"));
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Takes the replicas on `node` out of the in-sync sets of a VM's volumes, where others remain.

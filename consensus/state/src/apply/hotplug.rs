@@ -7,7 +7,7 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::LOCKSTEP_HOTPLUG_SINCE,
     id::{Generation, Incarnation, VmId, VolumeId},
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
@@ -154,8 +154,8 @@ impl LogEntryApplier<'_> {
         vm.spec = spec;
         let volume = device.volume();
         let outcome = match volume {
-            Some(volume) => Outcome::Owned(self.volume(volume)?.generation),
-            None => Outcome::Done,
+            Some(volume) => ApplyOutcome::Owned(self.volume(volume)?.generation),
+            None => ApplyOutcome::Done,
         };
         self.event(EventSubject { vm: Some(id), volume, ..EventSubject::default() }, text);
         Ok(outcome)

@@ -27,7 +27,7 @@ use alloc::{format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     failover_history::{FailoverKind, MeasuredHaRestartDelays, PendingFailover},
     feature_level::{FAILED_TAKEOVERS_SINCE, SUCCESSORS_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
@@ -35,8 +35,8 @@ use crate::{
     operation::OperationKind,
     text_sanitizing::sanitize,
     vm::{
-        DesiredVmState, LockstepPair, LockstepPolicy, PairReplacementNode, PairRole, PendingTakeover, Protection, Vm,
-        VmOwnershipPhase, VmSpec,
+        DesiredVmState, LockstepPair, LockstepPolicy, PairReplacementNode, PairRole, Protection, TakeoverAwaitingLease,
+        Vm, VmOwnershipPhase, VmSpec,
     },
     volume::Volume,
 };
@@ -158,7 +158,7 @@ impl LogEntryApplier<'_> {
             };
             self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// `to` begins to copy the VM. The owner still has the right to run it alone.
@@ -207,7 +207,7 @@ impl LogEntryApplier<'_> {
         let generation = self.set_pair(id, Some(LockstepPair { op, secondary, protects: false, since: at }))?;
         let text = format!("{} started copying VM {name} for lockstep", self.node_name(to));
         self.event(EventSubject::vm_operation(id, to, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The secondary has a complete epoch, and all output since then is held.
@@ -229,7 +229,7 @@ impl LogEntryApplier<'_> {
         self.vm_mut(id)?.leased = false;
         let text = format!("VM {name} is protected by lockstep: {} can take it over", self.node_name(secondary));
         self.event(EventSubject::vm_operation(id, secondary, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The secondary takes over: the owner is unresponsive, or hands the VM over.
@@ -264,7 +264,7 @@ impl LogEntryApplier<'_> {
         let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: claimed })?;
         if self.state.level >= FAILED_TAKEOVERS_SINCE {
             let vm = self.vm_mut(id)?;
-            vm.taken = Some(PendingTakeover { op, from: before, in_vain: false });
+            vm.taken = Some(TakeoverAwaitingLease { op, from: before, in_vain: false });
             // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
             vm.leased = vm.needs_lease();
         }
@@ -273,24 +273,24 @@ impl LogEntryApplier<'_> {
         let (to, from) = (self.node_name(by), self.node_name(before.node));
         let text = format!("{to} takes VM {name} over from {from}: {}", sanitize(reason));
         self.event(EventSubject::vm_operation(id, by, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The secondary took over, but the guest never ran there. Any of its incarnations may report this. It remains the
     /// owner: if the previous owner no longer has a copy, the guest boots on the secondary.
-    pub(super) fn fail_takeover(&mut self, id: VmId, taken: PendingTakeover, reason: &str) -> ApplyResult {
+    pub(super) fn fail_takeover(&mut self, id: VmId, taken: TakeoverAwaitingLease, reason: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm(id)?;
         if vm.phase.owner().is_none_or(|owner| owner.node != by) {
             return Err(Refusal::not_owner(vm, by, "another node has taken it over"));
         }
         let vm = self.vm_mut(id)?;
-        vm.taken = Some(PendingTakeover { in_vain: true, ..taken });
+        vm.taken = Some(TakeoverAwaitingLease { in_vain: true, ..taken });
         let (name, generation) = (vm.spec.name.clone(), vm.generation);
         let (here, there) = (self.node_name(by), self.node_name(taken.from.node));
         let text = format!("{here} failed to take over VM {name}, and {there} may resume it: {}", sanitize(reason));
         self.event(EventSubject::vm_operation(id, by, taken.op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The owner continues alone, either side aborts the initial copy, or the secondary has lost its copy.
@@ -319,7 +319,7 @@ impl LogEntryApplier<'_> {
         };
         let text = format!("VM {name} {what}: {}", sanitize(reason));
         self.event(EventSubject::vm_operation(id, by, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Ends the pairs whose secondary no longer has every volume in sync: it could not run the VM.

@@ -8,7 +8,7 @@ use alloc::{format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::{BANDWIDTH, BLACKOUT_MS},
     operation::{MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult, VolumeMigratingWithVm},
@@ -40,7 +40,7 @@ impl LogEntryApplier<'_> {
         if self.state.operations.contains_key(&op) {
             // The same proposal, repeated after its outcome was forgotten. The operation's id identifies it just as
             // well.
-            return Ok(Outcome::Accepted(op));
+            return Ok(ApplyOutcome::Accepted(op));
         }
         let vm = self.vm_at(id, expect)?;
         let (from, cold) = match (vm.display_phase(), vm.effective_desired()) {
@@ -99,7 +99,7 @@ impl LogEntryApplier<'_> {
             };
             self.event(about, format!("the migration of VM {vm_name} from {source} to {target} is waiting for {what}"));
         }
-        Ok(Outcome::Accepted(op))
+        Ok(ApplyOutcome::Accepted(op))
     }
 
     /// Records the time until the guest's first frame at the target. The hypervisor cannot know it any earlier.
@@ -120,7 +120,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::Ended(op));
         }
         report.silence_ms = Some(silence_ms);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// The target has every byte. A cancelled operation does not prevent this; the source's abort does, if it is
@@ -148,7 +148,7 @@ impl LogEntryApplier<'_> {
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
         let about = EventSubject::vm_operation(id, to.node, op);
         self.event(about, format!("VM {name} switches over from {source} to {target}"));
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     pub(super) fn complete_migration(
@@ -177,7 +177,7 @@ impl LogEntryApplier<'_> {
         self.end_operation(op, OperationResult::Succeeded(report.clone()));
         let text = format!("VM {name} runs on {} after a pause of {} ms", self.node_name(to.node), report.pause_ms);
         self.event(EventSubject::vm_operation(id, to.node, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The target cannot run the VM. Any incarnation of the target may report this: a later one knows that the copy
@@ -247,7 +247,7 @@ impl LogEntryApplier<'_> {
         let generation = self.enter_phase(id, Running { owner: from })?;
         self.end_operation(op, result);
         self.event(EventSubject::vm_operation(id, from.node, op), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 }
 

@@ -7,7 +7,7 @@ use alloc::{format, string::String, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, Incarnation, NodeId, VmId},
     limits::REMOVED_MAX,
     node::RemovedNode,
@@ -42,7 +42,7 @@ impl LogEntryApplier<'_> {
         let about =
             EventSubject { node: Some(owner.node), vm: Some(id), op: failed_migration, ..EventSubject::default() };
         self.event(about, format!("{declaration}: VM {vm_name} no longer has an owner and can be started elsewhere"));
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Removes a node. If it comes back, its ID, keys and certificates are no longer accepted.
@@ -98,7 +98,7 @@ impl LogEntryApplier<'_> {
         let text = format!("{name} was removed from the cluster{moved}{degraded}");
         self.event(EventSubject::node(id), text);
         self.raise_level();
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// The reason why `vm` blocks the removal of `node`, if it does.

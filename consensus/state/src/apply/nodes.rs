@@ -10,11 +10,11 @@ use core::net::SocketAddr;
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
-    command::{JoinTokenRefusal, Outcome, Refusal},
+    command::{ApplyOutcome, JoinTokenRefusal, Refusal},
     feature_level::TOKEN_CLOCKS_SINCE,
     id::{ClusterId, Incarnation, NodeId},
     limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
-    node::{HostInfo, JoinTokenRecord, Node},
+    node::{HostCapabilities, JoinTokenRecord, Node},
     text_sanitizing::clip,
     validation::{check_address, check_name},
 };
@@ -32,7 +32,7 @@ impl LogEntryApplier<'_> {
         self.state.cluster = Some(cluster);
         let id = self.admit_node(name, address, key, true);
         self.event(EventSubject::node(id), format!("the cluster was created on {name}"));
-        Ok(Outcome::Joined(id))
+        Ok(ApplyOutcome::Joined(id))
     }
 
     pub(super) fn add_token(
@@ -60,7 +60,7 @@ impl LogEntryApplier<'_> {
         self.state.tokens.insert(secret_hash, token);
         let what = if witness { "witness " } else { "" };
         self.event(EventSubject::default(), format!("a join token was created for {what}{node_name}"));
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn join(
@@ -77,7 +77,7 @@ impl LogEntryApplier<'_> {
         }
         match token.used {
             // The first answer may have been lost. The same node may ask again at any time.
-            Some((user, node)) if user == key && !self.state.is_removed(node) => return Ok(Outcome::Joined(node)),
+            Some((user, node)) if user == key && !self.state.is_removed(node) => return Ok(ApplyOutcome::Joined(node)),
             Some((user, node)) if user == key => return Err(Refusal::Removed(self.node_name(node))),
             Some((_, node)) => {
                 return Err(Refusal::Token(JoinTokenRefusal::Used { by: self.node_name(node) }));
@@ -115,7 +115,7 @@ impl LogEntryApplier<'_> {
         }
         let what = if witness { " as a witness" } else { "" };
         self.event(EventSubject::node(id), format!("{name} joined at {address}{what}"));
-        Ok(Outcome::Joined(id))
+        Ok(ApplyOutcome::Joined(id))
     }
 
     /// A daemon started a new incarnation. This changes no VM: the new incarnation claims, releases, gives back or
@@ -127,7 +127,7 @@ impl LogEntryApplier<'_> {
         &mut self,
         after: Incarnation,
         address: SocketAddr,
-        facts: &HostInfo,
+        facts: &HostCapabilities,
     ) -> ApplyResult {
         check_address(address)?;
         let id = self.proposal.by;
@@ -150,7 +150,7 @@ impl LogEntryApplier<'_> {
         let text = format!("the daemon of {} started{again}{place}", node.name);
         self.event(EventSubject::node(id), text);
         self.raise_level();
-        Ok(Outcome::Incarnation(incarnation))
+        Ok(ApplyOutcome::Incarnation(incarnation))
     }
 
     fn check_name_free(&self, name: &str) -> Result<(), Refusal> {
@@ -168,7 +168,7 @@ impl LogEntryApplier<'_> {
             address,
             key,
             incarnation: Incarnation::default(),
-            facts: HostInfo::default(),
+            facts: HostCapabilities::default(),
             joined: self.proposal.at,
             authority,
             labels: BTreeSet::new(),
@@ -184,9 +184,9 @@ impl LogEntryApplier<'_> {
 /// Host info is only displayed and compared. Overlong values are truncated, not refused: an unusual host must not keep
 /// its daemon from starting. Overlong bridge names are dropped instead, since a truncated one would name another
 /// bridge.
-fn truncate_host_info(facts: &HostInfo) -> HostInfo {
+fn truncate_host_info(facts: &HostCapabilities) -> HostCapabilities {
     let fact = |text: &String| clip(text, HOST_INFO_MAX);
-    HostInfo {
+    HostCapabilities {
         version: fact(&facts.version),
         kernel: fact(&facts.kernel),
         qemu: fact(&facts.qemu),

@@ -3,7 +3,7 @@
 use alloc::format;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
-use crate::{command::Outcome, outage_event_dedup::NodeOrQuorumChange};
+use crate::{command::ApplyOutcome, outage_event_dedup::NodeOrQuorumChange};
 
 impl LogEntryApplier<'_> {
     pub(super) fn record_observation(&mut self, what: NodeOrQuorumChange) -> ApplyResult {
@@ -33,6 +33,6 @@ impl LogEntryApplier<'_> {
         if let Some(text) = text {
             self.event(EventSubject::node(node), text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 }

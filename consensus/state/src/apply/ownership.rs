@@ -4,7 +4,7 @@ use alloc::{format, string::ToString};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::UUIDS_SINCE,
     frozen_reason_texts::STARTS,
     id::{Generation, Incarnation, OpId, Owner, VmId},
@@ -79,7 +79,7 @@ impl LogEntryApplier<'_> {
         let op = failed_migration.map(|(op, _)| op);
         let about = EventSubject { node: Some(owner.node), vm: Some(id), op, ..EventSubject::default() };
         self.event(about, format!("VM {name} {how} on {host}"));
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Checks that `owner` may boot the VM. Returns the migration that this interrupts.
@@ -152,7 +152,7 @@ impl LogEntryApplier<'_> {
         let why =
             if restarts && cause == VmStopCause::Operator { "it is restarting".to_string() } else { cause.to_string() };
         self.event(about, format!("VM {vm_name} stopped on {host}: {why}"));
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 }
 

@@ -17,7 +17,7 @@ use alloc::{format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::SUCCESSORS_SINCE,
     id::{Generation, NodeId, OpId, Owner, VmId},
     operation::{MigrationReport, Operation, OperationKind, OperationResult},
@@ -137,7 +137,7 @@ impl LogEntryApplier<'_> {
             PairRole::Secondary => format!("{to} started copying VM {name}, to replace {from} as its secondary"),
         };
         self.event(event_subject(id, successor), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The successor assumes its role.
@@ -164,7 +164,7 @@ impl LogEntryApplier<'_> {
             }
         };
         self.event(event_subject(id, successor), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// The guest runs at the successor that has become its owner.
@@ -181,7 +181,7 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} runs on {there} after a pause of {} ms", vm.spec.name, report.pause_ms);
         self.end_operation(op, OperationResult::Succeeded(report.clone()));
         self.event(event_subject(id, successor), text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     pub(super) fn abort_succession(&mut self, id: VmId, op: OpId, expect: Generation, why: &str) -> ApplyResult {
@@ -192,7 +192,7 @@ impl LogEntryApplier<'_> {
             self.check_owner(vm, by)?;
         }
         self.end_succession(id, successor, why);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// An initial copy ends immediately. Only the owner can end an established pair: if it is dead, the secondary has
@@ -203,7 +203,7 @@ impl LogEntryApplier<'_> {
             let (name, second) = (&vm.spec.name, self.node_name(pair.secondary.node));
             let text = format!("{second} stopped copying VM {name}: another node already has most of its memory");
             self.drop_pair(id, &pair, text)?;
-            return Ok(Outcome::Done);
+            return Ok(ApplyOutcome::Done);
         }
         let forced =
             self.state.replace_reason(vm).is_some_and(ReplaceSecondaryReason::is_forced) && vm.successor.is_none();
@@ -216,7 +216,7 @@ impl LogEntryApplier<'_> {
             let text = format!("no node can replace {second} as the secondary of VM {}", vm.spec.name);
             self.event(EventSubject { node: Some(pair.secondary.node), vm: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Ends successions that have become impossible, and migrations that have lost their successor.

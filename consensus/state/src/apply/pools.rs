@@ -4,7 +4,7 @@ use alloc::{collections::BTreeSet, format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{NodeId, PoolId},
     limits::{POOL_PATH_MAX, POOLS_MAX},
     operation::{Operation, OperationKind, OperationResult},
@@ -37,7 +37,7 @@ impl LogEntryApplier<'_> {
         self.state.pools.insert(id, Pool { id, node, name: name.into(), path: path.into(), since });
         let text = format!("pool {} was added: {path}", self.state.pool_location(id));
         self.event(EventSubject::node(node), text);
-        Ok(Outcome::PoolAdded(id))
+        Ok(ApplyOutcome::PoolAdded(id))
     }
 
     /// The leader has checked that the pool's previous node is unreachable.
@@ -59,7 +59,7 @@ impl LogEntryApplier<'_> {
         }
         let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
         self.event(EventSubject::node(by), text);
-        Ok(Outcome::PoolAdded(id))
+        Ok(ApplyOutcome::PoolAdded(id))
     }
 
     pub(super) fn remove_pool(&mut self, id: PoolId) -> ApplyResult {
@@ -73,7 +73,7 @@ impl LogEntryApplier<'_> {
         }
         self.state.pools.remove(&id);
         self.event(EventSubject::node(node), format!("pool {location} was removed"));
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// The reason why volumes block the removal of `node`, if they do.

@@ -13,7 +13,7 @@ use crate::{
     UnixMs,
     chaos::ChaosState,
     command::{Command, Proposal, Refusal},
-    ha_settings::HaSettings,
+    ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
 };
 
@@ -79,7 +79,7 @@ impl ClusterState {
         state.chaos = ChaosState::default();
         // It refers to positions in the old log.
         state.availability = crate::outage_event_dedup::OutageEventDedup::default();
-        let command = Command::SetHealing { healing: HaSettings::default() };
+        let command = Command::SetHealing { healing: HaRestartOverrides::default() };
         let proposal = Proposal { user: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");

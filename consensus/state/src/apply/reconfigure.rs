@@ -4,12 +4,12 @@ use alloc::{boxed::Box, format, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, Incarnation, MacAddr, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
     vm::{
-        AttachedDisk, CompareAndSetVmSettings, DesiredVmState, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
+        AttachedDisk, CasGuardedVmSettings, DesiredVmState, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
         VmSpecChange,
     },
 };
@@ -19,7 +19,7 @@ impl LogEntryApplier<'_> {
     /// and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
-        if change.expect.as_ref().is_some_and(|expected| **expected != CompareAndSetVmSettings::from(vm)) {
+        if change.expect.as_ref().is_some_and(|expected| **expected != CasGuardedVmSettings::from(vm)) {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
         let (name, autostart, priority) = (change.name.clone(), change.autostart, change.priority);
@@ -65,8 +65,9 @@ impl LogEntryApplier<'_> {
             let text = format!("VM {} was changed{later}: {what}", old.name);
             self.event(EventSubject::vm(id), text);
         }
-        protection
-            .map_or(Ok(Outcome::Done), |protection| self.store_protection(id, protection, LockstepPolicy::default()))
+        protection.map_or(Ok(ApplyOutcome::Done), |protection| {
+            self.store_protection(id, protection, LockstepPolicy::default())
+        })
     }
 
     /// The owner stops the VM; since its desired state is still running, its home then starts it again.
@@ -80,7 +81,7 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} will restart{}", vm.spec.name, if force { " immediately" } else { "" });
         self.vm_mut(id)?.reboot = Some(PendingReboot { force });
         self.event(EventSubject::vm(id), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// The owner reports a hung guest. It cannot shut down gracefully, so it is stopped by force, whatever kind of stop
@@ -96,7 +97,7 @@ impl LogEntryApplier<'_> {
         vm.reboot = Some(PendingReboot { force: true });
         let generation = vm.generation;
         self.event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> ApplyResult {
@@ -113,7 +114,7 @@ impl LogEntryApplier<'_> {
             }
         }
         self.event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Checks that no VM but `itself` has, or will have, the same name or MAC addresses.

@@ -8,7 +8,7 @@ use alloc::{format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     frozen_reason_texts::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
@@ -20,7 +20,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn mark_replica_created(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
         let known = self.own_replica(id, replica)?;
         if known.is_healthy() {
-            return Ok(Outcome::Done);
+            return Ok(ApplyOutcome::Done);
         }
         let again = known.made;
         let it = self.replica_mut(id, replica)?;
@@ -29,20 +29,20 @@ impl LogEntryApplier<'_> {
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} {how}")
         });
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// The writer decides what this means for the set.
     pub(super) fn mark_replica_failed(&mut self, id: VolumeId, replica: ReplicaId, reason: &str) -> ApplyResult {
         let reason = clip(reason, FAILURE_REASON_MAX);
         if self.own_replica(id, replica)?.failed.as_ref() == Some(&reason) {
-            return Ok(Outcome::Done);
+            return Ok(ApplyOutcome::Done);
         }
         self.replica_mut(id, replica)?.failed = Some(reason.clone());
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} cannot be used: {reason}")
         });
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn add_replica(&mut self, id: VolumeId, pool: PoolId, version: u64) -> ApplyResult {
@@ -50,7 +50,7 @@ impl LogEntryApplier<'_> {
         self.check_new_replica(volume, pool)?;
         let replica = self.new_replica(id, pool)?;
         self.replica_event(id, replica, |location, volume| format!("volume {volume} gets a replica in {location}"));
-        Ok(Outcome::ReplicaAdded(replica))
+        Ok(ApplyOutcome::ReplicaAdded(replica))
     }
 
     pub(super) fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId, version: u64) -> ApplyResult {
@@ -66,7 +66,7 @@ impl LogEntryApplier<'_> {
             format!("the replica of volume {volume} in {location} was removed")
         });
         let version = self.volume_mut(id)?.remove_replicas(|id| id == replica);
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     /// Promotes a stale replica. Nobody may be writing to it, or to the abandoned ones; the leader has checked the
@@ -112,7 +112,7 @@ impl LogEntryApplier<'_> {
         }
         volume.replicas.retain(|id, _| *id == replica);
         let version = volume.change_set(|set| *set = [replica].into());
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     pub(super) fn leave_set(
@@ -139,7 +139,7 @@ impl LogEntryApplier<'_> {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
             });
         }
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     pub(super) fn join_set(
@@ -168,7 +168,7 @@ impl LogEntryApplier<'_> {
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} is in sync")
         });
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     /// The volume, if the proposer is its writer at this generation and knows the current set.

@@ -7,12 +7,12 @@ use alloc::format;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, migrations::check_bandwidth};
 use crate::{
-    command::{Outcome, Refusal, ReplicaDigestComparison},
+    command::{ApplyOutcome, Refusal, ReplicaDigestComparison},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
     limits::KEEP_MS_MAX,
     operation::{Operation, OperationKind, OperationResult},
     text_sanitizing::sanitize,
-    volume::{StorageMigration, StorageMigrationStage, VerifiedReplicaCopy, Volume},
+    volume::{StorageMigration, StorageMigrationStage, Volume, VolumeMoveRetention},
 };
 
 impl LogEntryApplier<'_> {
@@ -28,7 +28,7 @@ impl LogEntryApplier<'_> {
         let (op, at) = (self.proposal.id, self.proposal.at);
         if self.state.operations.contains_key(&op) {
             // A repeated proposal, as in a VM migration.
-            return Ok(Outcome::Accepted(op));
+            return Ok(ApplyOutcome::Accepted(op));
         }
         let volume = self.volume_at_version(id, version)?;
         self.check_migratable(volume, from)?;
@@ -50,7 +50,7 @@ impl LogEntryApplier<'_> {
             OperationKind::MoveVolume { volume: id, volume_name, from, to, from_place, to_place, keep_ms, bandwidth };
         self.insert_operation(kind, Some(at));
         self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Accepted(op))
+        Ok(ApplyOutcome::Accepted(op))
     }
 
     /// Checks that `from` is a replica of the volume and that no other migration is in progress.
@@ -82,7 +82,7 @@ impl LogEntryApplier<'_> {
         let about = EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() };
         match comparison {
             ReplicaDigestComparison::Equal(report) => {
-                let kept = VerifiedReplicaCopy { since: self.proposal.at, report: *report };
+                let kept = VolumeMoveRetention { since: self.proposal.at, report: *report };
                 self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
                 let old = self.state.volumes.get(&id).map(|it| self.state.replica_location(it, moving.from));
                 let old = old.unwrap_or_default();
@@ -108,7 +108,7 @@ impl LogEntryApplier<'_> {
                 self.event(about, format!("the migration of volume {name} failed: {reason}"));
             }
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Removes the old replica. The proposer has waited for the retention time; no clock is read here.
@@ -145,7 +145,7 @@ impl LogEntryApplier<'_> {
         }
         let text = format!("volume {name} is now in {new}; the replica in {old} was removed");
         self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     /// Takes effect immediately: nothing has to stop first, and writes still in flight go to a replica that does not
@@ -161,7 +161,7 @@ impl LogEntryApplier<'_> {
         self.end_operation(op, OperationResult::Cancelled);
         let text = format!("a user cancelled the migration of volume {name} to {new}; it stays where it was");
         self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Removes what the operation created.

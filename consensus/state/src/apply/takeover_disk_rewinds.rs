@@ -2,9 +2,9 @@
 
 use super::{ApplyResult, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, ReplicaId, VolumeId},
-    volume::ReplicaRewindToEpoch,
+    volume::ReplicaRewindDecision,
 };
 
 impl LogEntryApplier<'_> {
@@ -19,8 +19,8 @@ impl LogEntryApplier<'_> {
         for &(id, generation, replica) in replicas {
             let volume = self.volume_mut(id)?;
             let ahead = volume.set.iter().copied().filter(|other| *other != replica).collect();
-            volume.rewind = Some(ReplicaRewindToEpoch { replica, generation, ahead });
+            volume.rewind = Some(ReplicaRewindDecision { replica, generation, ahead });
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 }

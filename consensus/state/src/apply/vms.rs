@@ -4,7 +4,7 @@ use alloc::format;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, OpId, VmId},
     limits::VMS_MAX,
     operation::{OperationKind, OperationResult},
@@ -53,7 +53,7 @@ impl LogEntryApplier<'_> {
         self.assign_disks(id, Some(id));
         let about = EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() };
         self.event(about, format!("VM {} was created on {home_name}", spec.name));
-        Ok(Outcome::Created(id))
+        Ok(ApplyOutcome::Created(id))
     }
 
     /// Any node may pass on a user's request. Allowed in every phase: the owner sees it and acts.
@@ -85,7 +85,7 @@ impl LogEntryApplier<'_> {
             };
             self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn delete_vm(&mut self, id: VmId) -> ApplyResult {
@@ -98,14 +98,14 @@ impl LogEntryApplier<'_> {
         self.assign_disks(id, None);
         self.state.vms.remove(&id);
         self.event(EventSubject::vm(id), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// A request, not an order: the source sees it and aborts, unless the switchover was committed first.
     pub(super) fn cancel(&mut self, op: OpId) -> ApplyResult {
         let operation = self.state.operations.get(&op).ok_or(Refusal::NoSuchOperation(op))?;
         if operation.ended.is_some() {
-            return if self.keep_operation_replicas(op) { Ok(Outcome::Done) } else { Err(Refusal::Ended(op)) };
+            return if self.keep_operation_replicas(op) { Ok(ApplyOutcome::Done) } else { Err(Refusal::Ended(op)) };
         }
         let (first, waits) = (!operation.cancel, operation.is_queued());
         let (vm, vm_name, to) = match &operation.kind {
@@ -114,7 +114,7 @@ impl LogEntryApplier<'_> {
             OperationKind::Drain { node, .. } => {
                 let node = *node;
                 self.undrain(node, op);
-                return Ok(Outcome::Done);
+                return Ok(ApplyOutcome::Done);
             }
         };
         if let Some(arriving) = self.state.vms.get(&vm).filter(|vm| vm.has_switched_over(op)) {
@@ -130,6 +130,6 @@ impl LogEntryApplier<'_> {
             let text = format!("a user cancelled the migration of VM {vm_name} to {}", self.node_name(to));
             self.event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 }

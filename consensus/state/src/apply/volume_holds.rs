@@ -8,10 +8,10 @@ use super::{
     volume_snapshots::{check_finished, check_writable},
 };
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     id::{Generation, Incarnation, Owner, VolumeId},
     vm::{DesiredVmState, VmOwnershipPhase},
-    volume::{Volume, VolumeHold, VolumeHoldPurpose},
+    volume::{OfflineVolumeHold, Volume, VolumeHoldPurpose},
 };
 
 /// Refuses a volume whose import was interrupted.
@@ -65,14 +65,14 @@ impl LogEntryApplier<'_> {
 
         let volume = self.volume_mut(id)?;
         let generation = volume.bump_generation();
-        volume.holder = Some(VolumeHold { owner, purpose, since });
+        volume.holder = Some(OfflineVolumeHold { owner, purpose, since });
         volume.incomplete |= purpose == VolumeHoldPurpose::Import;
         let name = volume.name.clone();
         if !purpose.is_preemptible() {
             let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.activity());
             self.event(EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that.
@@ -93,7 +93,7 @@ impl LogEntryApplier<'_> {
             let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.activity());
             self.event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(Outcome::Owned(generation))
+        Ok(ApplyOutcome::Owned(generation))
     }
 
     /// Checks that the VM that uses the volume, if any, is stopped and is to stay so.
@@ -108,12 +108,12 @@ impl LogEntryApplier<'_> {
     }
 
     /// The hold, if its incarnation is still current.
-    pub(super) fn active_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+    pub(super) fn active_hold(&self, volume: &Volume) -> Option<OfflineVolumeHold> {
         volume.holder.filter(|hold| self.state.is_current(hold.owner))
     }
 
     /// The current hold, if it must not be interrupted.
-    pub(super) fn blocking_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+    pub(super) fn blocking_hold(&self, volume: &Volume) -> Option<OfflineVolumeHold> {
         self.active_hold(volume).filter(|hold| !hold.purpose.is_preemptible())
     }
 
@@ -121,7 +121,7 @@ impl LogEntryApplier<'_> {
         self.blocking_hold(volume).map_or(Ok(()), |hold| Err(self.hold_refusal(volume, hold)))
     }
 
-    pub(super) fn hold_refusal(&self, volume: &Volume, hold: VolumeHold) -> Refusal {
+    pub(super) fn hold_refusal(&self, volume: &Volume, hold: OfflineVolumeHold) -> Refusal {
         let (node, activity) = (self.node_name(hold.owner.node), hold.purpose.activity());
         Refusal::volume(volume, format!("{node} is {activity}; wait for that to finish"))
     }

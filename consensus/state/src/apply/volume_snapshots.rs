@@ -16,7 +16,7 @@ use alloc::{
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
-    command::{Outcome, Refusal, VolumeRollback},
+    command::{ApplyOutcome, Refusal, VolumeRollback},
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{REPLICAS_MAX, VOLUMES_MAX},
     validation::check_name,
@@ -77,7 +77,7 @@ impl LogEntryApplier<'_> {
         let size = volume.size;
         let created = self.create_copy(&of, &name, size, Some(snapshot))?;
         self.event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
-        Ok(Outcome::VolumeCreated(created))
+        Ok(ApplyOutcome::VolumeCreated(created))
     }
 
     /// Keeps only the copies that were created while writes were paused.
@@ -99,7 +99,7 @@ impl LogEntryApplier<'_> {
         volume.snapshot = Some(finished);
         let version = volume.remove_replicas(|id| !created.contains(&id));
         self.event(EventSubject::volume(id), format!("snapshot {name} was taken"));
-        Ok(Outcome::Set(version))
+        Ok(ApplyOutcome::Set(version))
     }
 
     /// A new volume with a snapshot's content, in the same pools.
@@ -118,7 +118,7 @@ impl LogEntryApplier<'_> {
         let (of, size, what) = (usable_sources(snapshot, chosen)?, snapshot.size, snapshot.name.clone());
         let created = self.create_copy(&of, name, size, None)?;
         self.event(EventSubject::volume(created), format!("volume {name} was created as a clone of {what}"));
-        Ok(Outcome::VolumeCreated(created))
+        Ok(ApplyOutcome::VolumeCreated(created))
     }
 
     /// Rolls back all volumes or none, since those of one VM belong together. Each keeps its number of replicas.
@@ -154,7 +154,7 @@ impl LogEntryApplier<'_> {
             let text = format!("volume {} was rolled back to {to}", volume.name);
             self.event(EventSubject::volume(id), text);
         }
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Checks that no replica is still waiting to be copied from this volume.

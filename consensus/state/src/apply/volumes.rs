@@ -11,7 +11,7 @@ use super::{
     volume_snapshots::{check_writable, delete_command},
 };
 use crate::{
-    command::{Outcome, Refusal},
+    command::{ApplyOutcome, Refusal},
     feature_level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{INITIAL_REPLICAS_MAX, VOLUMES_MAX},
@@ -48,7 +48,7 @@ impl LogEntryApplier<'_> {
         let id = self.new_volume(name, size, replicas, None);
         let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
         self.event(EventSubject::volume(id), text);
-        Ok(Outcome::VolumeCreated(id))
+        Ok(ApplyOutcome::VolumeCreated(id))
     }
 
     pub(super) fn check_volume_name_free(&self, name: &str) -> Result<(), Refusal> {
@@ -109,7 +109,7 @@ impl LogEntryApplier<'_> {
         let text = format!("volume {} was deleted", volume.name);
         self.state.volumes.remove(&id);
         self.event(EventSubject::volume(id), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn grow_volume(&mut self, id: VolumeId, size: u64) -> ApplyResult {
@@ -135,7 +135,7 @@ impl LogEntryApplier<'_> {
         }
         let text = format!("volume {} was grown to {}", volume.name, sized(size));
         self.event(EventSubject::volume(id), text);
-        Ok(Outcome::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Checks that no other copy of a running guest has this volume, since it would have the old size. A secondary

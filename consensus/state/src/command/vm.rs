@@ -73,7 +73,7 @@ pub enum VmCommand {
     },
     /// Migrate a VM once the volumes in `along` are on the target and both nodes have fewer than
     /// [`crate::limits::MIGRATIONS_PER_NODE_MAX`] active migrations: live, or only its home if it is stopped. The
-    /// proposal's ID becomes the operation's. Outcome: [`super::Outcome::Accepted`].
+    /// proposal's ID becomes the operation's. Outcome: [`super::ApplyOutcome::Accepted`].
     BeginMove {
         /// The VM.
         vm: VmId,

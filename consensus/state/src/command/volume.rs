@@ -17,7 +17,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum VolumeCommand {
     /// The volume's writer, with writes paused, takes a snapshot: a volume whose replicas start as copies. Outcome:
-    /// [`super::Outcome::VolumeCreated`].
+    /// [`super::ApplyOutcome::VolumeCreated`].
     Snapshot {
         /// The volume.
         volume: VolumeId,
@@ -31,14 +31,14 @@ pub enum VolumeCommand {
         moment: UnixMs,
     },
     /// The node that took a snapshot confirms the copies created before writes resumed; the others are dropped.
-    /// Outcome: [`super::Outcome::Set`].
+    /// Outcome: [`super::ApplyOutcome::Set`].
     KeepSnapshot {
         /// The snapshot.
         volume: VolumeId,
         /// Its replicas that were created in time.
         made: BTreeSet<ReplicaId>,
     },
-    /// A new volume with the content of a snapshot. Outcome: [`super::Outcome::VolumeCreated`].
+    /// A new volume with the content of a snapshot. Outcome: [`super::ApplyOutcome::VolumeCreated`].
     CloneVolume {
         /// The snapshot.
         volume: VolumeId,
@@ -92,7 +92,7 @@ pub enum VolumeCommand {
         reason: String,
     },
     /// Add a replica, outside the set until the writer has copied everything. Outcome:
-    /// [`super::Outcome::ReplicaAdded`].
+    /// [`super::ApplyOutcome::ReplicaAdded`].
     AddReplica {
         /// The volume.
         volume: VolumeId,
@@ -111,7 +111,7 @@ pub enum VolumeCommand {
         version: u64,
     },
     /// An operator declares the nodes or disks of the in-sync set permanently lost: a stale replica becomes the only
-    /// one, and all others are dropped. Outcome: [`super::Outcome::Set`].
+    /// one, and all others are dropped. Outcome: [`super::ApplyOutcome::Set`].
     AcceptReplica {
         /// The volume.
         volume: VolumeId,
@@ -125,7 +125,7 @@ pub enum VolumeCommand {
         operator: String,
     },
     /// The writer removes a replica from the set: version + 1. The version rises even if the replica was not in the
-    /// set, which voids a pending `JoinSet` of unknown outcome. Outcome: [`super::Outcome::Set`].
+    /// set, which voids a pending `JoinSet` of unknown outcome. Outcome: [`super::ApplyOutcome::Set`].
     LeaveSet {
         /// The volume.
         volume: VolumeId,
@@ -139,7 +139,7 @@ pub enum VolumeCommand {
         why: String,
     },
     /// The writer reports that a replica has every acknowledged write; it is in the set from here on: version + 1.
-    /// Outcome: [`super::Outcome::Set`].
+    /// Outcome: [`super::ApplyOutcome::Set`].
     JoinSet {
         /// The volume.
         volume: VolumeId,
@@ -170,7 +170,7 @@ pub enum VolumeCommand {
         /// The volume's generation that the user saw.
         expect: Generation,
     },
-    /// `by` takes a volume to work on it while no VM runs with it: generation + 1. Outcome: [`super::Outcome::Owned`].
+    /// `by` takes a volume to work on it while no VM runs with it: generation + 1. Outcome: [`super::ApplyOutcome::Owned`].
     HoldVolume {
         /// The volume.
         volume: VolumeId,
@@ -181,7 +181,7 @@ pub enum VolumeCommand {
         /// The purpose.
         purpose: VolumeHoldPurpose,
     },
-    /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::Outcome::Owned`].
+    /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::ApplyOutcome::Owned`].
     DropVolume {
         /// The volume.
         volume: VolumeId,
@@ -191,7 +191,7 @@ pub enum VolumeCommand {
         done: bool,
     },
     /// Replace `from` by a new replica in `pool`. The proposal's id becomes the operation's. Outcome:
-    /// [`super::Outcome::Accepted`].
+    /// [`super::ApplyOutcome::Accepted`].
     BeginVolumeMove {
         /// The volume.
         volume: VolumeId,

@@ -11,12 +11,12 @@ use super::{
 };
 use crate::{
     ClusterState,
-    command::{Command, Outcome, Proposal, VmCommand, VolumeCommand},
+    command::{ApplyOutcome, Command, Proposal, VmCommand, VolumeCommand},
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
     vm::{
-        DesiredVmState, LockstepPair, PendingTakeover, Vm,
+        DesiredVmState, LockstepPair, TakeoverAwaitingLease, Vm,
         VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
         VmSpec, VmStopCause,
     },
@@ -31,7 +31,7 @@ pub fn check(
     before: &ClusterState,
     after: &ClusterState,
     proposal: &Proposal,
-    outcome: &Outcome,
+    outcome: &ApplyOutcome,
 ) -> Result<(), InvariantViolation> {
     let rule = "an outcome is recorded as it was returned";
     let recorded = after.outcomes.get(&proposal.id).map(|applied| &applied.outcome);
@@ -42,7 +42,7 @@ pub fn check(
             format!("{outcome:?}")
         });
     }
-    if let Outcome::Refused(refusal) = outcome {
+    if let ApplyOutcome::Refused(refusal) = outcome {
         return require(same_except_outcomes(before, after), "a refusal changes nothing", || refusal.to_string());
     }
     let transition = ClusterStateTransition { before, after, proposal };
@@ -349,7 +349,7 @@ fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
         }
         (Some(was), Some(is), Command::Vm(VmCommand::GiveBack { op, .. })) => {
             let own = old.phase.owner().is_some_and(|owner| owner.node == by);
-            own && !was.in_vain && is == PendingTakeover { in_vain: true, ..was } && was.op == *op
+            own && !was.in_vain && is == TakeoverAwaitingLease { in_vain: true, ..was } && was.op == *op
         }
         (Some(_), None, Command::Vm(VmCommand::Leased { .. })) => {
             new.phase.owner().is_some_and(|owner| owner.node == by)

@@ -11,7 +11,7 @@ use crate::{
     id::{OpId, Owner, ReplicaId},
     operation::{Operation, OperationKind, VolumeMigratingWithVm},
     vm::{DesiredVmState, Vm, VmOwnershipPhase},
-    volume::{Replica, StorageMigration, Volume, VolumeHold, VolumeHoldPurpose},
+    volume::{OfflineVolumeHold, Replica, StorageMigration, Volume, VolumeHoldPurpose},
 };
 
 pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult {
@@ -356,7 +356,7 @@ impl ClusterStateTransition<'_> {
     }
 
     /// The hold on the volume, if it must not be interrupted.
-    fn blocking_hold(&self, old: &Volume) -> Option<VolumeHold> {
+    fn blocking_hold(&self, old: &Volume) -> Option<OfflineVolumeHold> {
         old.holder.filter(|held| self.before.is_current(held.owner) && !held.purpose.is_preemptible())
     }
 }

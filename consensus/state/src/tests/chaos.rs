@@ -149,7 +149,7 @@ fn abort_revokes_permission_and_fault_blocks_until_ended() {
 fn concurrent_faults(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let (mut cluster, permission) = permitted(9);
     cluster.rules = rules;
-    let begins = |node: &NodeId| cluster.propose(*node, begin_fault(permission, FaultKind::Kill)) == Outcome::Done;
+    let begins = |node: &NodeId| cluster.propose(*node, begin_fault(permission, FaultKind::Kill)) == ApplyOutcome::Done;
     [N1, N2].into_iter().filter(begins).collect()
 }
 

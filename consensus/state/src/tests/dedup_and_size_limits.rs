@@ -14,7 +14,7 @@ fn repeated_proposal_is_applied_once() {
     let state = cluster.state.clone();
 
     let second = cluster.apply(&proposal);
-    assert_eq!(second.outcome, Outcome::Owned(Generation(1)));
+    assert_eq!(second.outcome, ApplyOutcome::Owned(Generation(1)));
     assert_eq!(second.outcome, first.outcome);
     assert_eq!(second.index, first.index, "it reports the original index");
     assert_eq!(cluster.state, state);
@@ -25,11 +25,11 @@ fn refused_proposal_stays_refused_on_retry() {
     let mut cluster = ClusterStateFixture::with_web();
     let early = cluster.proposal(N1, begin_migration(1, N2));
     let no = cluster.apply(&early).outcome;
-    assert!(matches!(no, Outcome::Refused(Refusal::Generation { .. })));
+    assert!(matches!(no, ApplyOutcome::Refused(Refusal::Generation { .. })));
 
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert_eq!(cluster.apply(&early).outcome, no, "the same proposal would be in order now");
-    assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), Outcome::Accepted(_)), "a new one is");
+    assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), ApplyOutcome::Accepted(_)), "a new one is");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     cluster.state.check().expect("sound");
 
     let again = cluster.apply(&proposal).outcome;
-    assert!(matches!(again, Outcome::Refused(Refusal::Generation { .. })), "{again:?}");
+    assert!(matches!(again, ApplyOutcome::Refused(Refusal::Generation { .. })), "{again:?}");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn migration_is_deduplicated_after_its_outcome_is_evicted() {
     cluster.state.outcome_order.retain(|id| *id != proposal.id);
     let operations = cluster.state.operations.clone();
 
-    assert_eq!(cluster.apply(&proposal).outcome, Outcome::Accepted(proposal.id));
+    assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::Accepted(proposal.id));
     assert_eq!(cluster.state.operations, operations);
 }
 
@@ -104,7 +104,7 @@ fn node_limit_is_enforced() {
         cluster.accept(N1, token(NodeId(node), expires));
         let outcome = cluster.propose(N1, join(NodeId(node)));
         let expected = node <= NODES_MAX as u64;
-        assert_eq!(matches!(outcome, Outcome::Joined(_)), expected, "{node}: {outcome:?}");
+        assert_eq!(matches!(outcome, ApplyOutcome::Joined(_)), expected, "{node}: {outcome:?}");
     }
 }
 
@@ -117,7 +117,7 @@ fn vm_limit_is_enforced() {
         let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
         let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let applied = cluster.state.apply(1, &proposal);
-        assert!(matches!(applied.outcome, Outcome::Created(_)), "{:?}", applied.outcome);
+        assert!(matches!(applied.outcome, ApplyOutcome::Created(_)), "{:?}", applied.outcome);
     }
     assert!(matches!(cluster.refuse(N1, create("late", N1, DesiredVmState::Running)), Refusal::Full { .. }));
     cluster.state.check().expect("sound");
@@ -148,9 +148,9 @@ fn running_operations_are_never_evicted() {
         cluster.propose(N1, migrate_vm(vm, 1, N2, migration_options(100)))
     };
     for number in 0..OPERATIONS_MAX {
-        assert!(matches!(begin(&mut cluster, number), Outcome::Accepted(_)));
+        assert!(matches!(begin(&mut cluster, number), ApplyOutcome::Accepted(_)));
     }
-    assert!(matches!(begin(&mut cluster, OPERATIONS_MAX), Outcome::Refused(Refusal::Full { .. })));
+    assert!(matches!(begin(&mut cluster, OPERATIONS_MAX), ApplyOutcome::Refused(Refusal::Full { .. })));
 }
 
 #[test]
@@ -165,11 +165,11 @@ fn text_from_peers_is_truncated() {
     assert_eq!(cluster.web_state().1, stopped(VmStopCause::QemuEnded("x".repeat(TEXT_MAX))));
     assert!(cluster.state.events.iter().all(|event| event.text.len() <= TEXT_MAX));
 
-    let facts = HostInfo {
+    let facts = HostCapabilities {
         qemu: "q".repeat(10_000),
         bridges: (0..1_000).map(|number| format!("br{number}")).collect(),
         extra: (0..1_000).map(|number| (number.to_string(), "v".repeat(10_000))).collect(),
-        ..HostInfo::default()
+        ..HostCapabilities::default()
     };
     cluster.accept(N1, Command::StartIncarnation { after: FIRST_RUN, address: address(N1), facts });
     let kept = &cluster.state.nodes[&N1].facts;

@@ -21,7 +21,7 @@ fn drain_ends_when_last_vm_leaves() {
     let (mut cluster, op) = draining(DrainSpec::default());
     // A repeated request continues the same operation, with a new reason.
     let request = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
-    assert_eq!(cluster.accept(N2, drain(N1, request)), Outcome::Accepted(op));
+    assert_eq!(cluster.accept(N2, drain(N1, request)), ApplyOutcome::Accepted(op));
 
     let moving = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N2, switchover(moving, 1, SECOND_RUN));

@@ -1,7 +1,7 @@
 //! Pending and failed takeovers: the secondary may be lost before the guest runs there.
 
 use super::{ha_restart::restart, lockstep_pairs::protected, *};
-use crate::{feature_level::FAILED_TAKEOVERS_SINCE, limits::TAKEOVER_MS_MAX, vm::PendingTakeover};
+use crate::{feature_level::FAILED_TAKEOVERS_SINCE, limits::TAKEOVER_MS_MAX, vm::TakeoverAwaitingLease};
 
 fn resume(expect: u64, incarnation: Incarnation) -> Command {
     VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation }.into()
@@ -11,7 +11,7 @@ fn resume(expect: u64, incarnation: Incarnation) -> Command {
 pub(super) fn taken_over() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = protected();
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
-    assert_eq!(cluster.web().taken, Some(PendingTakeover { op, from: daemon(N1, 2), in_vain: false }));
+    assert_eq!(cluster.web().taken, Some(TakeoverAwaitingLease { op, from: daemon(N1, 2), in_vain: false }));
     (cluster, op)
 }
 
@@ -19,7 +19,7 @@ pub(super) fn taken_over() -> (ClusterStateFixture, OpId) {
 fn failed_takeover() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = taken_over();
     cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
-    assert_eq!(cluster.accept(N2, give_back(op, 3)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, give_back(op, 3)), ApplyOutcome::Owned(Generation(3)));
     (cluster, op)
 }
 
@@ -39,7 +39,7 @@ fn former_primary_resumes_after_failed_takeover() {
     cluster.refuse(N2, give_back(op, 3));
     cluster.refuse(N3, resume(3, SECOND_RUN));
 
-    assert_eq!(cluster.accept(N1, resume(3, SECOND_RUN)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N1, resume(3, SECOND_RUN)), ApplyOutcome::Owned(Generation(4)));
     assert_eq!((cluster.web_state(), cluster.web().home), ((Generation(4), running(daemon(N1, 2))), N1));
     assert_eq!(cluster.last_event(), "VM web resumes from its paused state on n1");
     assert!(matches!(cluster.refuse(N2, claim(3, THIRD_RUN)), Refusal::Generation { .. }), "never both");
@@ -53,7 +53,7 @@ fn next_incarnation_completes_an_interrupted_resume() {
     cluster.accept(N1, resume(3, SECOND_RUN));
     cluster.accept(N1, start_upgraded(N1, SECOND_RUN));
     assert!(cluster.web().taken.is_some(), "by this the next one knows that nobody else had the guest");
-    assert_eq!(cluster.accept(N1, resume(4, THIRD_RUN)), Outcome::Owned(Generation(5)));
+    assert_eq!(cluster.accept(N1, resume(4, THIRD_RUN)), ApplyOutcome::Owned(Generation(5)));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn guest_that_ran_on_secondary_is_not_handed_back() {
 fn vm_restarts_if_new_owner_never_reports() {
     let (mut cluster, _) = taken_over();
     assert_eq!(cluster.web().lost_after_ms(), TAKEOVER_MS_MAX, "it may return and report a failed takeover");
-    assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
     assert_eq!((cluster.web().taken, cluster.web().home), (None, N3));
     assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::Generation { .. }));
 

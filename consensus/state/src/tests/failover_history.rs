@@ -104,6 +104,6 @@ fn older_level_records_no_failovers() {
     let mut cluster = restart_requested();
     cluster.state.level = FAILOVERS_SINCE - 1;
     cluster.accept(N1, leased(1, SECOND_RUN));
-    assert!(matches!(cluster.accept(N3, restart(1, N2)), Outcome::Owned(_)));
+    assert!(matches!(cluster.accept(N3, restart(1, N2)), ApplyOutcome::Owned(_)));
     assert!(cluster.state.failovers.is_empty());
 }

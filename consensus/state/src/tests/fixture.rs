@@ -172,16 +172,16 @@ impl ClusterStateFixture {
         applied
     }
 
-    pub(super) fn propose(&mut self, by: NodeId, command: impl Into<Command>) -> Outcome {
+    pub(super) fn propose(&mut self, by: NodeId, command: impl Into<Command>) -> ApplyOutcome {
         let proposal = self.proposal(by, command);
         self.apply(&proposal).outcome
     }
 
     #[track_caller]
-    pub(super) fn accept(&mut self, by: NodeId, command: impl Into<Command>) -> Outcome {
+    pub(super) fn accept(&mut self, by: NodeId, command: impl Into<Command>) -> ApplyOutcome {
         let command: Command = command.into();
         let outcome = self.propose(by, command.clone());
-        assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
+        assert!(!matches!(outcome, ApplyOutcome::Refused(_)), "{command:?}: {outcome:?}");
         outcome
     }
 
@@ -189,7 +189,7 @@ impl ClusterStateFixture {
     pub(super) fn refuse(&mut self, by: NodeId, command: impl Into<Command>) -> Refusal {
         let command: Command = command.into();
         let outcome = self.propose(by, command.clone());
-        let Outcome::Refused(refusal) = outcome else { panic!("{command:?} was accepted: {outcome:?}") };
+        let ApplyOutcome::Refused(refusal) = outcome else { panic!("{command:?} was accepted: {outcome:?}") };
         refusal
     }
 
@@ -203,14 +203,14 @@ impl ClusterStateFixture {
     /// Applies a command that starts an operation.
     #[track_caller]
     pub(super) fn begin(&mut self, by: NodeId, command: impl Into<Command>) -> OpId {
-        let Outcome::Accepted(op) = self.accept(by, command) else { panic!("it started no operation") };
+        let ApplyOutcome::Accepted(op) = self.accept(by, command) else { panic!("it started no operation") };
         op
     }
 
     /// Creates a VM that runs on `home` at generation 1.
     pub(super) fn run_vm(&mut self, spec: VmSpec, home: NodeId) -> VmId {
         let create = Command::CreateVm { spec, home, desired: DesiredVmState::Running };
-        let Outcome::Created(vm) = self.accept(N1, create) else { panic!("it created no VM") };
+        let ApplyOutcome::Created(vm) = self.accept(N1, create) else { panic!("it created no VM") };
         let incarnation = self.state.nodes[&home].incarnation;
         self.accept(home, VmCommand::Claim { vm, expect: Generation(0), incarnation });
         vm
@@ -218,7 +218,9 @@ impl ClusterStateFixture {
 
     /// Creates a volume and all of its replicas.
     pub(super) fn add_volume(&mut self, name: &str, pools: &[PoolId]) -> VolumeId {
-        let Outcome::VolumeCreated(volume) = self.accept(N1, create_volume(name, pools)) else { panic!("no volume") };
+        let ApplyOutcome::VolumeCreated(volume) = self.accept(N1, create_volume(name, pools)) else {
+            panic!("no volume")
+        };
         for (replica, Replica { pool, .. }) in self.state.volumes[&volume].replicas.clone() {
             self.accept(self.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume, replica });
         }
@@ -241,7 +243,7 @@ impl ClusterStateFixture {
     pub(super) fn restart_all_at(&mut self, level: u32) {
         for node in [N1, N2, N3] {
             let after = self.state.nodes[&node].incarnation;
-            self.accept(node, start_with(node, after, HostInfo::default().with_level(level)));
+            self.accept(node, start_with(node, after, HostCapabilities::default().with_level(level)));
         }
     }
 
@@ -264,7 +266,7 @@ impl ClusterStateFixture {
     pub(super) fn restart(&mut self, node: NodeId) -> Incarnation {
         let after = self.state.nodes[&node].incarnation;
         let outcome = self.accept(node, start_incarnation(node, after));
-        let Outcome::Incarnation(incarnation) = outcome else {
+        let ApplyOutcome::Incarnation(incarnation) = outcome else {
             panic!("a starting daemon gets an incarnation: {outcome:?}")
         };
         incarnation
@@ -397,16 +399,16 @@ pub(super) fn join(node: NodeId) -> Command {
 }
 
 pub(super) fn start_incarnation(node: NodeId, after: Incarnation) -> Command {
-    let facts = HostInfo { qemu: "QEMU emulator version 10.0.2".to_string(), ..HostInfo::default() };
+    let facts = HostCapabilities { qemu: "QEMU emulator version 10.0.2".to_string(), ..HostCapabilities::default() };
     start_with(node, after, facts)
 }
 
-pub(super) fn start_with(node: NodeId, after: Incarnation, facts: HostInfo) -> Command {
+pub(super) fn start_with(node: NodeId, after: Incarnation, facts: HostCapabilities) -> Command {
     Command::StartIncarnation { after, address: address(node), facts }
 }
 
 pub(super) fn start_upgraded(node: NodeId, after: Incarnation) -> Command {
-    start_with(node, after, HostInfo::default().with_level(LEVEL))
+    start_with(node, after, HostCapabilities::default().with_level(LEVEL))
 }
 
 pub(super) fn start_on(home: NodeId) -> Command {

@@ -12,14 +12,14 @@ use crate::{
     chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
     failover_history::{CompletedFailover, FailoverHistory, FailoverKind, MeasuredHaRestartDelays, PendingFailover},
-    ha_settings::HaSettings,
+    ha_settings::HaRestartOverrides,
     limits::*,
     node::{JoinTokenRecord, Node, NodeDrain, RemovedNode},
     operation::OperationKind,
     outage_event_dedup::NodeOrQuorumChange,
     smbios_uuid::SmbiosUuid,
-    vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, PendingTakeover},
-    volume::{Pool, Replica, StorageMigration, VerifiedReplicaCopy, VolumeHold, VolumeSnapshot},
+    vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, TakeoverAwaitingLease},
+    volume::{OfflineVolumeHold, Pool, Replica, StorageMigration, VolumeMoveRetention, VolumeSnapshot},
 };
 
 /// One proposal per kind of command, in the order of the golden file.
@@ -76,7 +76,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VmCommand::Restart { vm, expect: Generation(9), to: N2, term: 4, silence: MeasuredHaRestartDelays::default() }
             .into(),
         VmCommand::Place { vm, placement: placement() }.into(),
-        Command::SetHealing { healing: HaSettings { paused_until: NOON, despite_storm_until: 0 } },
+        Command::SetHealing { healing: HaRestartOverrides { paused_until: NOON, despite_storm_until: 0 } },
         Command::LabelNode { node: N2, labels: ["rack1".to_string()].into() },
         Command::DrainNode { node: N2, drain },
         VmCommand::Continue { vm, expect: Generation(9), incarnation: Incarnation(3) }.into(),
@@ -304,7 +304,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let mut state = sample_state();
     let fact = || "f".repeat(HOST_INFO_MAX);
     let text = || "t".repeat(TEXT_MAX);
-    let facts = HostInfo {
+    let facts = HostCapabilities {
         version: fact(),
         kernel: fact(),
         qemu: fact(),
@@ -357,7 +357,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         together_with: vms(u64::MAX - 50),
     };
     let (next, reboot) = (Some(Box::new(spec.clone())), Some(PendingReboot { force: true }));
-    let taken = Some(PendingTakeover { op: op_id(1), from: secondary, in_vain: true });
+    let taken = Some(TakeoverAwaitingLease { op: op_id(1), from: secondary, in_vain: true });
     let successor = Some(PairReplacementNode { op: op_id(1), of: PairRole::Secondary, from: secondary, to: secondary });
     let mut vm =
         Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, successor, ..state.vms[&WEB].clone() };
@@ -373,7 +373,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.failovers = FailoverHistory { lockstep: last.clone(), restart: last, outages };
     let refusal = Refusal::WrongPhase { vm: "v".repeat(NAME_MAX), why: text(), current: Generation(1), phase };
     let ids = (0..OUTCOMES_MAX as u64).map(|number| op_id(1_000_000 + number));
-    let refused = crate::AppliedEntry { index: 1, outcome: Outcome::Refused(refusal) };
+    let refused = crate::AppliedEntry { index: 1, outcome: ApplyOutcome::Refused(refusal) };
     state.outcomes = ids.clone().map(|id| (id, refused.clone())).collect();
     state.outcome_order = ids.collect();
     let mut operation = state.operations.values().next().expect("there are some").clone();
@@ -424,7 +424,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         size: u64::MAX,
         generation: Generation(u64::MAX),
         user: Some(VmId(u64::MAX)),
-        holder: Some(VolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
+        holder: Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
         set: replicas.keys().copied().collect(),
         replicas,
         version: u64::MAX,
@@ -434,11 +434,11 @@ fn largest_possible_state_fits_in_a_snapshot() {
             op: op_id(1),
             from,
             to,
-            kept: Some(VerifiedReplicaCopy { since: u64::MAX, report }),
+            kept: Some(VolumeMoveRetention { since: u64::MAX, report }),
         }),
         incomplete: true,
         serial: Some("s".repeat(20)),
-        rewind: Some(crate::volume::ReplicaRewindToEpoch {
+        rewind: Some(crate::volume::ReplicaRewindDecision {
             replica: ReplicaId(u64::MAX),
             generation: Generation(u64::MAX),
             ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),

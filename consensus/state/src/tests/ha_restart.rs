@@ -27,11 +27,11 @@ fn restart_needs_the_owners_lease_commitment() {
     cluster.refuse_with(N2, restart(1, N2), "has not committed to a lease");
     cluster.refuse(N2, leased(1, SECOND_RUN));
     cluster.refuse(N1, leased(1, FIRST_RUN));
-    assert_eq!(cluster.accept(N1, leased(1, SECOND_RUN)), Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, leased(1, SECOND_RUN)), ApplyOutcome::Owned(Generation(1)));
     assert!(!cluster.web().is_at_risk());
 
     cluster.refuse(N2, restart(1, N1));
-    assert_eq!(cluster.accept(N2, restart(1, N2)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, restart(1, N2)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(
         cluster.web_state(),
         (Generation(2), stopped(VmStopCause::HostLost("n1 stopped responding".to_string())))
@@ -42,7 +42,7 @@ fn restart_needs_the_owners_lease_commitment() {
     cluster.accept(N2, claim(2, SECOND_RUN));
 
     // The new owner knows that it needs a lease, or it would not have known of the generation it claimed.
-    assert_eq!(cluster.accept(N1, restart(3, N3)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N1, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn lease_wait_from_another_term_is_refused() {
     cluster.accept(N1, leased(1, SECOND_RUN));
     let proposal = cluster.proposal(N2, restart(1, N2));
     let applied = cluster.state.apply(LogEntryPosition { index: 1_000, term: 5 }, &proposal);
-    let Outcome::Refused(refusal) = applied.outcome else { panic!("{applied:?}") };
+    let ApplyOutcome::Refused(refusal) = applied.outcome else { panic!("{applied:?}") };
     assert!(refusal.to_string().contains("was in term 0, but the current term is 5"), "{refusal}");
 }
 
@@ -117,15 +117,15 @@ fn a_vm_that_nobody_can_take_over_is_started_elsewhere() {
     };
     let (mut cluster, op) = in_lockstep();
     cluster.refuse(N3, end_pair(op, 2));
-    assert_eq!(cluster.accept(N2, end_pair(op, 2)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
     assert_eq!(cluster.last_event(), "VM web no longer has a secondary: no answer");
-    assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
 
     // The owner's daemon was restarted, too, and its host died before it reported on the guest.
     let (mut cluster, op) = in_lockstep();
     cluster.accept(N1, start_upgraded(N1, SECOND_RUN));
-    assert_eq!(cluster.accept(N2, end_pair(op, 2)), Outcome::Owned(Generation(3)));
-    assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
 
     let (mut cluster, op) = in_lockstep();
     cluster.state.level = FAILED_TAKEOVERS_SINCE - 1;
@@ -137,7 +137,7 @@ fn vm_that_fails_to_start_gets_another_home() {
     let mut cluster = restart_requested();
     let cause = VmStopCause::StartFailed("no kernel".to_string());
     cluster.accept(N1, release(1, SECOND_RUN, cause.clone()));
-    assert_eq!(cluster.accept(N2, restart(2, N2)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, restart(2, N2)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!((cluster.web().home, cluster.web_state()), (N2, (Generation(2), stopped(cause))));
     assert_eq!(cluster.web().failed_starts, 1, "its backoff keeps growing");
     assert_eq!(cluster.last_event(), "n1 did not start it: VM web is started on n2");
@@ -184,7 +184,7 @@ fn next_incarnation_resumes_the_kept_guest() {
     assert!(matches!(cluster.refuse(N2, resume(1, SECOND_RUN)), Refusal::NotYours { .. }));
     assert!(matches!(cluster.refuse(N1, resume(0, Incarnation(3))), Refusal::Generation { .. }));
 
-    assert_eq!(cluster.accept(N1, resume(1, Incarnation(3))), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, resume(1, Incarnation(3))), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 3))));
     assert_eq!(cluster.last_event(), "VM web resumes after a restart of the daemon on n1");
     assert!(matches!(cluster.refuse(N1, claim(1, Incarnation(3))), Refusal::Generation { .. }), "never both");

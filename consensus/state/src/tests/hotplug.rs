@@ -44,7 +44,7 @@ fn ports(cluster: &ClusterStateFixture) -> (PortAssignments, PortAssignments) {
 fn disk_hotplug_adds_and_removes() {
     let mut cluster = fixture();
     let before = extra(&cluster).generation;
-    let Outcome::Owned(generation) = cluster.accept(N1, plug(EXTRA_DISK)) else { panic!("owned") };
+    let ApplyOutcome::Owned(generation) = cluster.accept(N1, plug(EXTRA_DISK)) else { panic!("owned") };
     assert_eq!(generation, before.next(), "the previous writer is fenced");
     assert_eq!(extra(&cluster).user, Some(WEB));
     assert_eq!(cluster.last_event(), "VM web now has volume extra");

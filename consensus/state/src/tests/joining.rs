@@ -9,7 +9,7 @@ fn bootstrap_happens_once_and_first() {
     let early = fixture.refuse(N1, create("web", N1, DesiredVmState::Running));
     assert_eq!(early, Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()));
 
-    assert_eq!(fixture.accept(N1, bootstrap()), Outcome::Joined(N1));
+    assert_eq!(fixture.accept(N1, bootstrap()), ApplyOutcome::Joined(N1));
     assert_eq!(fixture.state.cluster, Some(ClusterId([0xc0; 16])));
     let first = &fixture.state.nodes[&N1];
     assert!(first.authority);
@@ -37,7 +37,7 @@ fn a_node_joins_with_its_token() {
     let mut fixture = ClusterStateFixture::bootstrapped();
     fixture.accept(N1, token(N2, NOON + 1_000));
 
-    assert_eq!(fixture.accept(N1, join(N2)), Outcome::Joined(N2));
+    assert_eq!(fixture.accept(N1, join(N2)), ApplyOutcome::Joined(N2));
     let node = &fixture.state.nodes[&N2];
     assert!(!node.authority);
     assert_eq!((node.name.as_str(), node.address), ("n2", address(N2)));
@@ -50,7 +50,7 @@ fn retried_join_returns_the_same_node() {
     fixture.admit(N2);
 
     fixture.now = NOON + 2_000;
-    assert_eq!(fixture.accept(N1, join(N2)), Outcome::Joined(N2));
+    assert_eq!(fixture.accept(N1, join(N2)), ApplyOutcome::Joined(N2));
     assert_eq!(fixture.state.nodes.len(), 2);
 }
 
@@ -92,7 +92,7 @@ fn node_names_addresses_and_keys_are_unique() {
     assert!(matches!(fixture.refuse(N1, elsewhere), Refusal::Invalid { what, .. } if what == "address"));
     let copied = Command::Join { secret_hash, name, address: address(n4), key: bytes(N2) };
     assert!(matches!(fixture.refuse(N1, copied), Refusal::Invalid { what, .. } if what == "key"));
-    assert_eq!(fixture.accept(N1, join(n4)), Outcome::Joined(n4));
+    assert_eq!(fixture.accept(N1, join(n4)), ApplyOutcome::Joined(n4));
 }
 
 #[test]
@@ -113,7 +113,8 @@ fn each_daemon_start_is_a_new_incarnation() {
     assert_eq!(fixture.state.nodes[&N2].incarnation, Incarnation(1));
 
     let address = "198.51.100.9:7100".parse().expect("an address");
-    fixture.accept(N1, Command::StartIncarnation { after: Incarnation(2), address, facts: HostInfo::default() });
+    fixture
+        .accept(N1, Command::StartIncarnation { after: Incarnation(2), address, facts: HostCapabilities::default() });
     assert_eq!(fixture.state.nodes[&N1].address, address);
     assert_eq!(fixture.last_event(), "the daemon of n1 started again at 198.51.100.9:7100");
 }
@@ -130,7 +131,7 @@ fn late_start_proposal_does_not_replace_live_incarnation() {
 #[test]
 fn two_hosts_can_swap_addresses() {
     let mut fixture = ClusterStateFixture::three_nodes();
-    let facts = HostInfo::default();
+    let facts = HostCapabilities::default();
     let after = FIRST_RUN;
     fixture.accept(N1, Command::StartIncarnation { after, address: address(N2), facts: facts.clone() });
     fixture.accept(N2, Command::StartIncarnation { after, address: address(N1), facts });
@@ -151,11 +152,11 @@ fn unknown_node_cannot_propose() {
 fn ca_key_flag_follows_the_last_report() {
     let mut fixture = ClusterStateFixture::three_nodes();
     let start = |after, facts| Command::StartIncarnation { after, address: address(N1), facts };
-    fixture.accept(N1, start(FIRST_RUN, HostInfo::default()));
+    fixture.accept(N1, start(FIRST_RUN, HostCapabilities::default()));
     assert!(fixture.state.nodes[&N1].authority, "it says nothing about it");
-    fixture.accept(N1, start(Incarnation(2), HostInfo::default().with_ca_key(false)));
+    fixture.accept(N1, start(Incarnation(2), HostCapabilities::default().with_ca_key(false)));
     assert!(!fixture.state.nodes[&N1].authority, "its key is gone");
 
-    fixture.accept(N2, start_with(N2, FIRST_RUN, HostInfo::default().with_ca_key(true)));
+    fixture.accept(N2, start_with(N2, FIRST_RUN, HostCapabilities::default().with_ca_key(true)));
     assert!(fixture.state.nodes[&N2].authority);
 }

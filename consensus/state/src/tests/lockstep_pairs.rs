@@ -21,7 +21,7 @@ pub(super) fn disable_successors(cluster: &mut ClusterStateFixture) {
 pub(super) fn protected() -> (ClusterStateFixture, OpId) {
     let mut cluster = lockstep_requested();
     let op = cluster.pair_with(1, N2);
-    assert_eq!(cluster.accept(N1, paired(op, 1)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, paired(op, 1)), ApplyOutcome::Owned(Generation(2)));
     (cluster, op)
 }
 
@@ -36,7 +36,7 @@ fn a_secondary_takes_over_once_it_protects_and_not_before() {
     cluster.accept(N1, paired(op, 1));
     cluster.refuse(N3, take_over(op, 2, SECOND_RUN));
     cluster.refuse(N2, take_over(op, 2, FIRST_RUN));
-    assert_eq!(cluster.accept(N2, take_over(op, 2, SECOND_RUN)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, take_over(op, 2, SECOND_RUN)), ApplyOutcome::Owned(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))));
     assert_eq!((cluster.web().home, &cluster.web().pair), (N2, &None));
     assert_eq!(cluster.last_event(), "n2 takes VM web over from n1: no answer");
@@ -45,7 +45,7 @@ fn a_secondary_takes_over_once_it_protects_and_not_before() {
 #[test]
 fn first_of_end_pair_and_takeover_wins() {
     let (mut cluster, op) = protected();
-    assert_eq!(cluster.accept(N1, end_pair(op, 2)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N1, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
     assert!(matches!(cluster.refuse(N2, take_over(op, 2, SECOND_RUN)), Refusal::Generation { .. }));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 2))));
 
@@ -173,7 +173,7 @@ fn a_disk_keeps_its_size_while_a_copy_of_its_guest_may_be_needed() {
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
     cluster.refuse_with(N3, grow(), "has just taken over");
     cluster.accept(N2, leased(3, SECOND_RUN));
-    assert_eq!(cluster.accept(N3, grow()), Outcome::Done);
+    assert_eq!(cluster.accept(N3, grow()), ApplyOutcome::Done);
 }
 
 #[test]

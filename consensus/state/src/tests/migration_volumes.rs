@@ -47,7 +47,7 @@ fn volume_migrates_first_and_old_replica_is_removed_last() {
     assert!(matches!(cluster.result(op), Some(OperationResult::Succeeded(_))));
     assert_eq!(cluster.set(), (3, 3, vec![R1, R2, R3]));
 
-    assert_eq!(cluster.accept(N3, end_migration(op, 3)), Outcome::Set(4));
+    assert_eq!(cluster.accept(N3, end_migration(op, 3)), ApplyOutcome::Set(4));
     assert_eq!((cluster.set(), cluster.data().moving), ((3, 4, vec![R2, R3]), None));
     assert!(matches!(cluster.result(op), Some(OperationResult::Succeeded(_))), "the report is kept");
     assert_eq!(cluster.last_event(), "volume data is now in n3:fast; the replica in n1:fast was removed");
@@ -55,7 +55,7 @@ fn volume_migrates_first_and_old_replica_is_removed_last() {
 
 #[test]
 fn failed_migration_rolls_back_its_volume() {
-    type Failure = fn(&mut ClusterStateFixture, OpId) -> Outcome;
+    type Failure = fn(&mut ClusterStateFixture, OpId) -> ApplyOutcome;
     let while_copying: [Failure; 4] = [
         |cluster, op| cluster.accept(N2, Command::Cancel { op }),
         |cluster, _| cluster.accept(N2, set_desired(STOP)),
@@ -130,7 +130,7 @@ fn ha_restart_during_migration_keeps_both_replicas() {
     let (mut cluster, op) = migrating();
     cluster.state.level = LEVEL;
     for node in cluster.state.nodes.values_mut() {
-        node.facts = HostInfo::default().with_level(LEVEL);
+        node.facts = HostCapabilities::default().with_level(LEVEL);
     }
     cluster.accept(N3, protect(Protection::Restart));
     cluster.accept(N1, leased(1, FIRST_RUN));
@@ -219,7 +219,9 @@ fn invalid_volumes_are_refused_up_front() {
     ] {
         cluster.refuse_with(N1, with(along), expected);
     }
-    let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume("other", &[P1])) else { panic!("created") };
+    let ApplyOutcome::VolumeCreated(volume) = cluster.accept(N1, create_volume("other", &[P1])) else {
+        panic!("created")
+    };
     let unattached = VolumeMigratingWithVm { volume, version: 1, ..data };
     cluster.refuse_with(N1, with(vec![unattached]), "it is not attached to this VM");
     assert!(cluster.state.operations.is_empty() && cluster.data().moving.is_none());

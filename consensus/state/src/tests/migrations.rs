@@ -14,11 +14,11 @@ fn migration_completes_on_the_target() {
     );
     assert_eq!(cluster.last_event(), "VM web is migrating from n1 to n2");
 
-    assert_eq!(cluster.accept(N2, switchover(op, 1, FIRST_RUN)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, switchover(op, 1, FIRST_RUN)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), VmOwnershipPhase::Arriving { op, from, to }));
     assert_eq!((cluster.web().home, cluster.result(op)), (N1, None));
 
-    assert_eq!(cluster.accept(N2, arrived(op, 2)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, arrived(op, 2)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(to)));
     assert_eq!(cluster.web().home, N2);
     assert_eq!(cluster.result(op), Some(&OperationResult::Succeeded(report())));
@@ -85,7 +85,7 @@ fn switchover_succeeds_after_source_crash() {
 #[test]
 fn first_of_switchover_and_abort_wins() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
-    assert_eq!(cluster.accept(N1, abort_migration(op, 1)), Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, abort_migration(op, 1)), ApplyOutcome::Owned(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.result(op), Some(&OperationResult::Failed { reason: "the link broke".to_string() }));
     assert_eq!(cluster.last_event(), "the migration of VM web to n2 failed, it stays on n1: the link broke");
@@ -143,7 +143,7 @@ fn target_hands_back_a_vm_it_cannot_run() {
         assert!(matches!(cluster.refuse(node, give_back(op, 2)), Refusal::NotYours { .. }));
     }
     assert!(matches!(cluster.refuse(N2, give_back(op, 1)), Refusal::Generation { .. }));
-    assert_eq!(cluster.accept(N2, give_back(op, 2)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, give_back(op, 2)), ApplyOutcome::Owned(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
     assert_eq!(cluster.web().home, N1);
     assert_failed(&cluster, op, &["QEMU refused the device state"]);
@@ -165,7 +165,7 @@ fn source_boots_vm_after_both_daemons_crash() {
     cluster.restart(N2);
     cluster.accept(N2, give_back(op, 2));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))), "a dead incarnation");
-    assert_eq!(cluster.accept(N1, claim(3, SECOND_RUN)), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N1, claim(3, SECOND_RUN)), ApplyOutcome::Owned(Generation(4)));
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn take_back_needs_a_named_operator() {
     assert!(matches!(cluster.refuse(N3, nameless), Refusal::Invalid { what, .. } if what == "operator"));
     assert!(matches!(cluster.refuse(N3, take_back(1)), Refusal::Generation { .. }));
 
-    assert_eq!(cluster.accept(N3, take_back(2)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N3, take_back(2)), ApplyOutcome::Owned(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
     assert_failed(&cluster, op, &["carol", "n2"]);
     assert_eq!(cluster.last_event(), "carol declared n2 dead and took VM web back to n1");

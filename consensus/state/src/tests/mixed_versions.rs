@@ -3,7 +3,7 @@
 use super::*;
 
 fn start(node: NodeId, after: Incarnation, level: u32) -> Command {
-    start_with(node, after, HostInfo::default().with_level(level))
+    start_with(node, after, HostCapabilities::default().with_level(level))
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn removing_an_old_node_raises_the_level() {
 fn unaligned_volume_size_needs_its_level() {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.restart_all_at(3);
-    let Outcome::PoolAdded(pool) = cluster.accept(N1, add_pool("fast")) else { panic!() };
+    let ApplyOutcome::PoolAdded(pool) = cluster.accept(N1, add_pool("fast")) else { panic!() };
     let create = |size| Command::CreateVolume { name: "data".into(), size, pools: [pool].into() };
     let odd = (2 << 20) + 512;
     assert_eq!(cluster.refuse(N1, create(odd)), Refusal::NotYet { needed: 4, cluster: 3 });
 
     cluster.restart_all_at(4);
-    let Outcome::VolumeCreated(volume) = cluster.accept(N1, create(odd)) else { panic!() };
+    let ApplyOutcome::VolumeCreated(volume) = cluster.accept(N1, create(odd)) else { panic!() };
     let volume = &cluster.state.volumes[&volume];
     assert_eq!((volume.size, volume.stored_bytes()), (odd, (2 << 20) + 4096));
 }
@@ -124,8 +124,8 @@ fn a_new_kind_of_entry_waits_for_its_level() {
         let proposal = cluster.proposal(N1, add_pool("fast"));
         cluster.state.apply_with(&rules, 1_000, &proposal).outcome
     };
-    assert_eq!(propose(&mut cluster), Outcome::Refused(Refusal::NotYet { needed: 1, cluster: 0 }));
+    assert_eq!(propose(&mut cluster), ApplyOutcome::Refused(Refusal::NotYet { needed: 1, cluster: 0 }));
 
     cluster.restart_all_at(1);
-    assert!(matches!(propose(&mut cluster), Outcome::PoolAdded(_)));
+    assert!(matches!(propose(&mut cluster), ApplyOutcome::PoolAdded(_)));
 }

@@ -7,7 +7,7 @@ use super::{
 
 /// A user tries to start `web` on n2 while n1 runs it. Returns the nodes that believe they own it.
 fn owners_after_start_on_n2(mut cluster: ClusterStateFixture) -> Vec<NodeId> {
-    if cluster.propose(N3, start_on(N2)) != Outcome::Done {
+    if cluster.propose(N3, start_on(N2)) != ApplyOutcome::Done {
         return vec![N1];
     }
     cluster.accept(N2, claim(cluster.web().generation.0, FIRST_RUN));
@@ -88,12 +88,12 @@ fn without_generation_check_late_take_back_revives_the_source() {
 /// The acknowledged writes, and the last that each replica has. A write is acknowledged when every replica of the set
 /// has it; no other gets it.
 #[derive(Default)]
-struct AckedReplicaWrites {
+struct AckedWritesTestModel {
     acknowledged: u64,
     has: alloc::collections::BTreeMap<ReplicaId, u64>,
 }
 
-impl AckedReplicaWrites {
+impl AckedWritesTestModel {
     fn write(&mut self, cluster: &ClusterStateFixture) {
         self.acknowledged += 1;
         for replica in &cluster.data().set {
@@ -111,7 +111,7 @@ impl AckedReplicaWrites {
 /// proposal. Writes continued without r2; then r1 failed. Returns the number of acknowledged writes lost.
 fn late_join_set(rules: ApplySafetyChecks) -> u64 {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let mut ledger = AckedReplicaWrites::default();
+    let mut ledger = AckedWritesTestModel::default();
     ledger.write(&cluster);
     cluster.rules = rules;
     cluster.accept(N1, leave(R2, 2, 1));
@@ -139,7 +139,7 @@ fn without_version_check_late_join_loses_writes() {
 /// writer, unaware of that, writes only to r1. Returns the number of acknowledged writes lost when r1 fails.
 fn stale_writer_join(rules: ApplySafetyChecks) -> u64 {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let mut ledger = AckedReplicaWrites::default();
+    let mut ledger = AckedWritesTestModel::default();
     ledger.write(&cluster);
     cluster.rules = rules;
     cluster.accept(N1, leave(R2, 2, 1));
@@ -246,7 +246,7 @@ fn unleased_restart(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = restart_requested();
     cluster.rules = rules;
     let mut owners = vec![N1];
-    if let Outcome::Owned(Generation(generation)) = cluster.propose(N3, restart(1, N2)) {
+    if let ApplyOutcome::Owned(Generation(generation)) = cluster.propose(N3, restart(1, N2)) {
         let incarnation = cluster.state.nodes[&N2].incarnation;
         cluster.accept(N2, claim(generation, incarnation));
         owners.push(N2);

@@ -14,7 +14,7 @@ fn lost(reason: &str) -> VmStopCause {
 #[test]
 fn removed_node_can_no_longer_propose() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    assert_eq!(cluster.accept(N1, remove(N3)), Outcome::Done);
+    assert_eq!(cluster.accept(N1, remove(N3)), ApplyOutcome::Done);
     assert_eq!(cluster.last_event(), "n3 was removed from the cluster");
     assert!(cluster.state.is_removed(N3) && !cluster.state.is_removed(N2) && !cluster.state.is_removed(N4));
     assert_eq!(cluster.state.name_of(N3), Some("n3"));
@@ -41,7 +41,7 @@ fn removal_revokes_token_and_key_but_frees_the_name() {
     cluster.accept(N1, token);
     let with = |key| Command::Join { secret_hash, name: "n3".to_string(), address: address(N3), key };
     assert_eq!(cluster.refuse(N1, with(bytes(N3))), Refusal::Removed("n3".to_string()));
-    assert_eq!(cluster.accept(N1, with(bytes(NodeId(71)))), Outcome::Joined(N4), "a wiped node is a new node");
+    assert_eq!(cluster.accept(N1, with(bytes(NodeId(71)))), ApplyOutcome::Joined(N4), "a wiped node is a new node");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn stopped_vms_get_a_new_home() {
     assert_eq!(cluster.web().home, N2);
     assert_eq!(cluster.last_event(), "n1 was removed from the cluster; one stopped VM now has its home on n2");
     cluster.accept(N3, set_desired(DesiredVmState::Running));
-    assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), ApplyOutcome::Owned(Generation(3)));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn vm_due_to_start_on_lost_node_stays_stopped() {
 #[test]
 fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    assert_eq!(cluster.accept(N2, release_lost(1)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, release_lost(1)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(lost("carol declared n1 lost"))));
     assert_eq!(cluster.web().desired, STOP, "nothing starts by itself");
     assert!(cluster.last_event().starts_with("carol declared n1 lost"));
@@ -143,7 +143,7 @@ fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
     ));
 
     cluster.accept(N3, start_on(N2));
-    assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), Outcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), ApplyOutcome::Owned(Generation(3)));
     cluster.accept(N2, Command::RemoveNode { node: N1, after: incarnation, heir: N2, lost: false });
 }
 

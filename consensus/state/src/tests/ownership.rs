@@ -6,7 +6,7 @@ use crate::limits::STEADY_RUN_MS;
 #[test]
 fn home_claims_a_vm_that_should_run() {
     let mut cluster = ClusterStateFixture::with_web();
-    assert_eq!(cluster.accept(N1, claim(0, FIRST_RUN)), Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, claim(0, FIRST_RUN)), ApplyOutcome::Owned(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.last_event(), "VM web starts on n1");
 }
@@ -72,7 +72,7 @@ fn restarted_daemon_must_claim_again() {
         Refusal::StaleIncarnation { .. }
     ));
     // The new incarnation boots it again.
-    assert_eq!(cluster.accept(N1, claim(1, SECOND_RUN)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, claim(1, SECOND_RUN)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 2))));
     assert_eq!(cluster.last_event(), "VM web starts again after a restart of the daemon on n1");
 }
@@ -97,7 +97,7 @@ fn owner_cannot_claim_a_migrating_vm() {
 fn operator_stop_is_recorded_once() {
     let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N2, set_desired(DesiredVmState::Stopped { force: true }));
-    assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(VmStopCause::Operator)));
     assert_eq!(cluster.web().desired, STOP);
     assert_eq!(cluster.last_event(), "VM web stopped on n1: a user asked for it");

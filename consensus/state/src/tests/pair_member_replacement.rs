@@ -45,13 +45,13 @@ fn migrating_vm_is_protected_after_every_entry() {
         cluster.refuse(to, regroup(op, 2));
         cluster.refuse(to, arrived(op, 2));
 
-        assert_eq!(cluster.accept(N1, regroup(op, 2)), Outcome::Owned(Generation(3)));
+        assert_eq!(cluster.accept(N1, regroup(op, 2)), ApplyOutcome::Owned(Generation(3)));
         assert_eq!((nodes(&cluster), cluster.web().home), ((Some(to), Some(second)), to));
         cluster.refuse(N1, Command::Cancel { op });
         cluster.refuse(N1, begin_migration(3, N1));
         cluster.refuse(N1, arrived(op, 3));
 
-        assert_eq!(cluster.accept(to, arrived(op, 3)), Outcome::Owned(Generation(3)));
+        assert_eq!(cluster.accept(to, arrived(op, 3)), ApplyOutcome::Owned(Generation(3)));
         assert_eq!(cluster.result(op), Some(&OperationResult::Succeeded(report())));
         assert_eq!((cluster.web().successor, cluster.web().exposure), (None, exposure));
     }

@@ -11,9 +11,9 @@ fn boots_from(name: &str, disks: &[VolumeId]) -> VmSpec {
 #[test]
 fn pools_are_known_by_node_and_name() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    assert_eq!(cluster.accept(N1, add_pool("fast")), Outcome::PoolAdded(P1));
+    assert_eq!(cluster.accept(N1, add_pool("fast")), ApplyOutcome::PoolAdded(P1));
     assert_eq!(cluster.last_event(), "pool n1:fast was added: /srv/fast");
-    assert_eq!(cluster.accept(N2, add_pool("fast")), Outcome::PoolAdded(P2), "each node has its own");
+    assert_eq!(cluster.accept(N2, add_pool("fast")), ApplyOutcome::PoolAdded(P2), "each node has its own");
 
     assert_eq!(cluster.refuse(N1, add_pool("fast")), Refusal::NameTaken("n1:fast".to_string()));
     let twice = Command::AddPool { name: "other".to_string(), path: "/srv/fast".to_string() };
@@ -33,7 +33,7 @@ fn only_empty_pool_is_removed_and_id_is_not_reused() {
 
     cluster.accept(N3, Command::RemovePool { pool: SLOW });
     assert_eq!(cluster.refuse(N3, Command::RemovePool { pool: SLOW }), Refusal::NoSuchPool("pool-4".to_string()));
-    assert_eq!(cluster.accept(N1, add_pool("slow")), Outcome::PoolAdded(PoolId(5)));
+    assert_eq!(cluster.accept(N1, add_pool("slow")), ApplyOutcome::PoolAdded(PoolId(5)));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_volume_has_a_size_and_one_to_three_different_pools() {
     let (min, max) = (*VOLUME_BYTES.start(), *VOLUME_BYTES.end());
     for (size, right) in [(min - 4096, false), (max + 4096, false), (GIB + 512, false), (min, true), (max, true)] {
         let create = Command::CreateVolume { name: format!("v{size}"), size, pools: vec![P1] };
-        assert_eq!(matches!(cluster.propose(N1, create), Outcome::VolumeCreated(_)), right, "{size}");
+        assert_eq!(matches!(cluster.propose(N1, create), ApplyOutcome::VolumeCreated(_)), right, "{size}");
     }
 }
 
@@ -148,7 +148,7 @@ fn attach_and_detach_need_a_stopped_vm() {
     cluster.accept(N1, create("web", N1, DesiredVmState::Running));
     assert!(cluster.refuse(N3, attach(0)).to_string().contains("pollux vm stop web"), "it is about to be started");
     cluster.accept(N1, set_desired(STOP));
-    assert_eq!(cluster.accept(N3, attach(0)), Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N3, attach(0)), ApplyOutcome::Owned(Generation(1)));
     assert_eq!(cluster.last_event(), "VM web now has volume data");
     assert_volume(&cluster.refuse(N3, attach(1)), "it is attached to VM web");
 
@@ -166,7 +166,7 @@ fn attach_and_detach_need_a_stopped_vm() {
 #[test]
 fn the_volume_to_boot_from_comes_first_and_stays() {
     let mut cluster = ClusterStateFixture::with_data();
-    let Outcome::VolumeCreated(root) = cluster.accept(N1, create_volume("root", &[P1])) else { panic!("created") };
+    let ApplyOutcome::VolumeCreated(root) = cluster.accept(N1, create_volume("root", &[P1])) else { panic!("created") };
     cluster.accept(N1, Command::CreateVm { spec: boots_from("web", &[root]), home: N1, desired: STOP });
     assert_eq!(cluster.state.volumes[&root].user, Some(WEB));
     let last = Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: root, expect: Generation(1) });
@@ -258,7 +258,9 @@ fn volumes_per_vm_are_limited() {
     cluster.accept(N1, create("web", N1, STOP));
     for number in 0..DISKS_MAX {
         let name = format!("v{number}");
-        let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(&name, &[P1])) else { panic!("created") };
+        let ApplyOutcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(&name, &[P1])) else {
+            panic!("created")
+        };
         cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false });
     }
     cluster.refuse_with(N1, attach(0), "already has the maximum");
@@ -274,7 +276,7 @@ fn volume_belongs_to_one_vm() {
 
     cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
     assert_eq!((cluster.data().user, cluster.data().generation), (None, Generation(2)), "it outlives its VM");
-    assert_eq!(cluster.accept(N1, db(&[DATA])), Outcome::Created(VmId(2)));
+    assert_eq!(cluster.accept(N1, db(&[DATA])), ApplyOutcome::Created(VmId(2)));
 }
 
 #[test]
@@ -284,11 +286,11 @@ fn deletion_needs_detached_volume_and_current_generation() {
     assert_volume(&cluster.refuse(N1, delete(1)), "it is attached to VM web");
     let late = cluster.proposal(N1, delete(0));
     cluster.accept(N1, detach(1));
-    assert!(matches!(cluster.apply(&late).outcome, Outcome::Refused(Refusal::VolumeGeneration { .. })));
-    assert_eq!(cluster.accept(N1, delete(2)), Outcome::Done);
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert_eq!(cluster.accept(N1, delete(2)), ApplyOutcome::Done);
     assert_eq!(cluster.last_event(), "volume data was deleted");
 
-    assert_eq!(cluster.accept(N1, create_volume("data", &[P1])), Outcome::VolumeCreated(VolumeId(2)));
+    assert_eq!(cluster.accept(N1, create_volume("data", &[P1])), ApplyOutcome::VolumeCreated(VolumeId(2)));
     let replicas: Vec<_> = cluster.state.volumes[&VolumeId(2)].replicas.keys().copied().collect();
     assert_eq!(replicas, [R3], "IDs are not reused");
     assert_eq!(cluster.refuse(N1, replica_created(R1)), Refusal::NoSuchVolume("volume-1".to_string()));

@@ -11,7 +11,7 @@ use proptest::{
 
 use super::*;
 use crate::{
-    failover_history::MeasuredHaRestartDelays, ha_settings::HaSettings, invariant, operation::OperationKind,
+    failover_history::MeasuredHaRestartDelays, ha_settings::HaRestartOverrides, invariant, operation::OperationKind,
     outage_event_dedup::NodeOrQuorumChange, volume::Pool,
 };
 
@@ -132,7 +132,7 @@ impl StateMachineProptestDriver {
         Self { rules, twin: cluster.state.clone(), state: cluster.state, past: Vec::new(), owners, writers }
     }
 
-    fn step(&mut self, action: &RandomProposal) -> Result<Outcome, String> {
+    fn step(&mut self, action: &RandomProposal) -> Result<ApplyOutcome, String> {
         let mut proposal = self.proposal(action);
         if let Some(earlier) = action.repeat.filter(|_| !self.past.is_empty()) {
             proposal = earlier.get(&self.past).clone();
@@ -402,7 +402,7 @@ impl StateMachineProptestDriver {
             let command = match action.variant % 3 {
                 0 => {
                     let paused_until = if odd { u64::MAX } else { NOON };
-                    Command::SetHealing { healing: HaSettings { paused_until, despite_storm_until: 0 } }
+                    Command::SetHealing { healing: HaRestartOverrides { paused_until, despite_storm_until: 0 } }
                 }
                 1 if action.variant % 4 == 1 => Command::Observed { what: NodeOrQuorumChange::Down(node) },
                 1 if action.variant % 4 == 3 => Command::Observed { what: NodeOrQuorumChange::Up(NodeId(node.0 + 1)) },
@@ -669,7 +669,7 @@ fn drive(rules: &ApplySafetyChecks, actions: &[RandomProposal], tally: &RefCell<
     for action in actions {
         let outcome = drive.step(action).map_err(TestCaseError::fail)?;
         let command = &drive.past.last().expect("just proposed").command;
-        tally.borrow_mut().insert((kind(command), !matches!(outcome, Outcome::Refused(_))));
+        tally.borrow_mut().insert((kind(command), !matches!(outcome, ApplyOutcome::Refused(_))));
     }
     let bytes =
         cbor_record::encode(&drive.state, EncodedSizeLimit::State).map_err(|it| TestCaseError::fail(it.to_string()))?;

@@ -40,7 +40,7 @@ fn recovery_keeps_the_survivors_state() {
     cluster.state = after;
     let expect = Generation(1);
     let released = cluster.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() });
-    assert_eq!(released, Outcome::Owned(expect.next()));
+    assert_eq!(released, ApplyOutcome::Owned(expect.next()));
     cluster.accept(N2, VmCommand::SetDesired { vm: WEB, desired: DesiredVmState::Running, home: Some(N2) });
     cluster.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_RUN });
 }

@@ -13,10 +13,10 @@ fn assert_not_the_writer(refusal: &Refusal, expected: &str) {
 fn replica_leaves_and_rejoins_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(cluster.set(), (2, 1, vec![R1, R2]));
-    assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), Outcome::Set(2));
+    assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), ApplyOutcome::Set(2));
     let event = "the replica of volume data in n2:fast is not in sync any more: it does not answer";
     assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1]), event));
-    assert_eq!(cluster.accept(N1, join_set(R2, 2, 2)), Outcome::Set(3));
+    assert_eq!(cluster.accept(N1, join_set(R2, 2, 2)), ApplyOutcome::Set(3));
     assert_eq!(cluster.set(), (2, 3, vec![R1, R2]));
     assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast is in sync");
     assert_volume(&cluster.refuse(N1, join_set(R2, 2, 3)), "is in sync already");
@@ -46,9 +46,9 @@ fn repeated_leave_voids_a_pending_join() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
     let unknown = cluster.proposal(N1, join_set(R2, 2, 2));
-    assert_eq!(cluster.accept(N1, leave(R2, 2, 2)), Outcome::Set(3));
+    assert_eq!(cluster.accept(N1, leave(R2, 2, 2)), ApplyOutcome::Set(3));
     let expected = Refusal::VolumeVersion { volume: "data".to_string(), expected: 2, current: 3 };
-    assert_eq!(cluster.apply(&unknown).outcome, Outcome::Refused(expected));
+    assert_eq!(cluster.apply(&unknown).outcome, ApplyOutcome::Refused(expected));
     assert_eq!(cluster.set(), (2, 3, vec![R1]));
 }
 
@@ -75,7 +75,7 @@ fn control_of_the_set_migrates_with_the_vm() {
     cluster.accept(N1, join_set(R2, 2, 2));
     let late = cluster.proposal(N1, leave(R2, 2, 3));
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
-    assert!(matches!(cluster.apply(&late).outcome, Outcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
     assert_not_the_writer(&cluster.refuse(N1, leave(R2, 3, 3)), "n2 is its writer");
     cluster.accept(N2, leave(R1, 3, 3));
     assert_eq!(cluster.set(), (3, 4, vec![R2]));
@@ -85,7 +85,7 @@ fn control_of_the_set_migrates_with_the_vm() {
 fn only_healthy_replicas_join_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     let added = Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool: P3, version: 1 });
-    assert_eq!(cluster.accept(N2, added), Outcome::ReplicaAdded(R3));
+    assert_eq!(cluster.accept(N2, added), ApplyOutcome::ReplicaAdded(R3));
     assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1, R2]), "volume data gets a replica in n3:fast"));
     assert_volume(&cluster.refuse(N1, join_set(R3, 2, 2)), "does not exist yet");
     cluster.accept(N3, failed(R3, "no room"));
@@ -104,7 +104,7 @@ fn replicas_need_distinct_pools_and_are_limited() {
     assert!(matches!(cluster.refuse(N1, add(SLOW, 1)), Refusal::VolumeVersion { .. }), "somebody else added one");
     cluster.accept(N1, add(SLOW, 2));
     assert_eq!(cluster.data().replicas.len(), REPLICAS_MAX);
-    let Outcome::PoolAdded(pool) = cluster.accept(N2, add_pool("more")) else { panic!("added") };
+    let ApplyOutcome::PoolAdded(pool) = cluster.accept(N2, add_pool("more")) else { panic!("added") };
     assert_volume(&cluster.refuse(N1, add(pool, 3)), "already has the maximum");
 }
 
@@ -120,7 +120,7 @@ fn the_last_replica_that_can_be_used_is_not_removed() {
     // Its node has reported it failed, but the writer has not removed it from the set yet.
     cluster.accept(N2, failed(R2, "its log is torn"));
     assert_volume(&cluster.refuse(N3, remove(R1, 3)), "the last usable one in sync");
-    assert_eq!(cluster.accept(N3, remove(R2, 3)), Outcome::Set(4));
+    assert_eq!(cluster.accept(N3, remove(R2, 3)), ApplyOutcome::Set(4));
     assert_eq!(cluster.set(), (2, 4, vec![R1]));
     assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast was removed");
 }
@@ -130,7 +130,7 @@ fn removed_replica_leaves_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(
         cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version: 1 }),
-        Outcome::Set(2)
+        ApplyOutcome::Set(2)
     );
     assert_eq!((cluster.set(), cluster.data().authority), ((2, 2, vec![R2]), R2));
     assert!(matches!(cluster.refuse(N1, leave(R1, 2, 2)), Refusal::NoSuchReplica { .. }));
@@ -151,7 +151,7 @@ fn operator_can_accept_a_stale_replica() {
     assert!(matches!(cluster.refuse(N2, accept(R2, generation, 2, " ")), Refusal::Invalid { .. }));
     assert!(matches!(cluster.refuse(N2, accept(R2, generation, 1, "ada")), Refusal::VolumeVersion { .. }));
 
-    assert_eq!(cluster.accept(N2, accept(R2, generation, 2, "ada")), Outcome::Set(3));
+    assert_eq!(cluster.accept(N2, accept(R2, generation, 2, "ada")), ApplyOutcome::Set(3));
     assert_eq!((cluster.set(), cluster.data().authority), ((generation, 3, vec![R2]), R2));
     assert!(!cluster.data().replicas.contains_key(&R1), "the old replica is an orphan if it returns");
     cluster.assert_event("ada declared the in-sync replicas of volume data lost; the replica in n2:fast is used");

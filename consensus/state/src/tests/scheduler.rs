@@ -17,7 +17,7 @@ fn hosts(sizes: &[u64]) -> ClusterState {
     state.nodes.clear();
     for (at, gib) in sizes.iter().enumerate() {
         let id = NodeId(at as u64 + 1);
-        let facts = HostInfo { memory_mib: gib * 1024, qemu: "10".to_string(), ..HostInfo::default() };
+        let facts = HostCapabilities { memory_mib: gib * 1024, qemu: "10".to_string(), ..HostCapabilities::default() };
         let mut node = one.clone();
         (node.id, node.name, node.incarnation, node.facts) = (id, name(id), Incarnation(1), facts);
         state.nodes.insert(id, node);

@@ -6,7 +6,7 @@ use crate::limits::{BLACKOUT_MS, NAME_MAX};
 #[test]
 fn new_vm_is_stopped_regardless_of_desired_state() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    assert_eq!(cluster.accept(N3, create("web", N1, DesiredVmState::Running)), Outcome::Created(WEB));
+    assert_eq!(cluster.accept(N3, create("web", N1, DesiredVmState::Running)), ApplyOutcome::Created(WEB));
     assert_eq!(cluster.web_state(), (Generation(0), stopped(VmStopCause::New)));
     assert_eq!((cluster.web().home, cluster.web().desired), (N1, DesiredVmState::Running));
     assert_eq!(cluster.last_event(), "VM web was created on n1");
@@ -72,7 +72,7 @@ fn a_specification_is_refused_for_each_field_that_is_wrong() {
         let refusal = cluster.refuse(N1, Command::CreateVm { spec, home: N1, desired: STOP });
         assert!(matches!(&refusal, Refusal::Invalid { what, .. } if what == field), "{number}: {field}: {refusal}");
     }
-    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), Outcome::Created(WEB));
+    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::Created(WEB));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn only_a_fully_stopped_vm_is_deleted() {
     assert_eq!(cluster.refuse(N3, delete), Refusal::NoSuchVm("vm-1".to_string()));
 
     // Its ID is never reused.
-    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), Outcome::Created(VmId(2)));
+    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::Created(VmId(2)));
 }
 
 #[test]
@@ -148,6 +148,6 @@ fn blackout_out_of_range_is_refused() {
     for (ms, right) in [(BLACKOUT_MS.start() - 1, false), (BLACKOUT_MS.end() + 1, false), (*BLACKOUT_MS.end(), true)] {
         let command = migrate_vm(WEB, 1, N2, migration_options(ms));
         let outcome = cluster.propose(N1, command);
-        assert_eq!(matches!(outcome, Outcome::Accepted(_)), right, "{ms}: {outcome:?}");
+        assert_eq!(matches!(outcome, ApplyOutcome::Accepted(_)), right, "{ms}: {outcome:?}");
     }
 }

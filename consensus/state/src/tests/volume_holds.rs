@@ -6,13 +6,13 @@ use crate::volume::VolumeHoldPurpose::{Copy, Export, Import, Verify};
 #[test]
 fn holder_is_the_writer_until_release() {
     let mut cluster = ClusterStateFixture::with_data();
-    assert_eq!(cluster.accept(N2, hold(0, 1, Import)), Outcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N2, hold(0, 1, Import)), ApplyOutcome::Owned(Generation(1)));
     assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
     assert_eq!(cluster.last_event(), "n2 holds volume data: it is importing it");
     cluster.accept(N2, leave(R1, 1, 1));
     assert!(matches!(cluster.refuse(N1, drop_hold(1)), Refusal::NotTheWriter { .. }));
     assert!(matches!(cluster.refuse(N2, drop_hold(0)), Refusal::VolumeGeneration { .. }));
-    assert_eq!(cluster.accept(N2, drop_hold(1)), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, drop_hold(1)), ApplyOutcome::Owned(Generation(2)));
     assert_eq!(cluster.writer(), None);
     assert!(matches!(cluster.refuse(N2, join_set(R1, 1, 2)), Refusal::VolumeGeneration { .. }));
     assert!(matches!(cluster.refuse(N2, drop_hold(2)), Refusal::NotTheWriter { .. }), "there is no hold to release");
@@ -72,7 +72,7 @@ fn resumable_holds_are_preempted() {
         let late = cluster.proposal(N1, leave(R2, 1, 1));
         cluster.accept(N2, hold(1, 1, Export));
         assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
-        assert!(matches!(cluster.apply(&late).outcome, Outcome::Refused(Refusal::VolumeGeneration { .. })));
+        assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
         assert_volume(&cluster.refuse(N1, hold(2, 1, Import)), "n2 is exporting it");
     }
 }
@@ -142,7 +142,7 @@ fn vm_start_ends_holds_on_its_volumes() {
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert_eq!((cluster.data().holder, cluster.data().generation), (None, Generation(3)));
     assert_eq!(cluster.writer(), Some(daemon(N1, 1)));
-    assert!(matches!(cluster.apply(&late).outcome, Outcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
     assert!(matches!(cluster.refuse(N2, drop_hold(3)), Refusal::NotTheWriter { .. }));
 }
 

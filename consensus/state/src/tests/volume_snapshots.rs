@@ -32,7 +32,7 @@ fn clone(name: &str) -> Command {
 fn with_monday() -> ClusterStateFixture {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     let taken = cluster.accept(N1, take(2, &[R1, R2]));
-    assert_eq!(taken, Outcome::VolumeCreated(MONDAY));
+    assert_eq!(taken, ApplyOutcome::VolumeCreated(MONDAY));
     cluster.accept(N1, copy_created(MONDAY, R3));
     cluster.accept(N2, copy_created(MONDAY, ReplicaId(4)));
     cluster.accept(N1, keep(&[R3, ReplicaId(4)]));
@@ -74,7 +74,7 @@ fn only_clones_of_a_snapshot_can_be_attached() {
     let hold = |purpose| VolumeCommand::HoldVolume { volume: MONDAY, expect, incarnation, purpose };
     cluster.refuse_with(N1, hold(VolumeHoldPurpose::Import), "and read-only");
 
-    let Outcome::VolumeCreated(copy) = cluster.accept(N1, clone("copy")) else { panic!("it is a volume") };
+    let ApplyOutcome::VolumeCreated(copy) = cluster.accept(N1, clone("copy")) else { panic!("it is a volume") };
     let replicas = &cluster.state.volumes[&copy].replicas;
     let copies: BTreeSet<_> = replicas.values().map(|replica| (replica.copies, replica.pool)).collect();
     assert_eq!(copies, [(Some(R3), P1), (Some(ReplicaId(4)), P2)].into());
@@ -155,6 +155,6 @@ fn another_host_adopts_a_pool() {
     cluster.refuse_with(N3, adopt("/srv/fast"), "it conflicts with");
     cluster.refuse_with(N3, adopt("srv"), "absolute path");
     cluster.accept(N3, Command::RemovePool { pool: P3 });
-    assert_eq!(cluster.accept(N3, adopt("/srv/fast")), Outcome::PoolAdded(P2));
+    assert_eq!(cluster.accept(N3, adopt("/srv/fast")), ApplyOutcome::PoolAdded(P2));
     assert_eq!(cluster.state.node_of_replica(cluster.data(), R2), Some(N3), "with all that is in it");
 }

@@ -20,7 +20,11 @@ fn with_witness() -> ClusterStateFixture {
 }
 
 fn start(node: NodeId, after: Incarnation) -> Command {
-    start_with(node, after, HostInfo { qemu: "QEMU 10".into(), ..HostInfo::default() }.with_level(LEVEL))
+    start_with(
+        node,
+        after,
+        HostCapabilities { qemu: "QEMU 10".into(), ..HostCapabilities::default() }.with_level(LEVEL),
+    )
 }
 
 #[test]
@@ -46,7 +50,7 @@ fn witness_token_encodes_one_extra_field() {
 fn witness_token_needs_its_level() {
     let mut cluster = ClusterStateFixture::bootstrapped();
     let older = WITNESS_SINCE - 1;
-    cluster.accept(N1, start_with(N1, Incarnation(0), HostInfo::default().with_level(older)));
+    cluster.accept(N1, start_with(N1, Incarnation(0), HostCapabilities::default().with_level(older)));
     let refusal = cluster.refuse(N1, witness_token(N2, NOON + 1_000));
     assert_eq!(refusal, Refusal::NotYet { needed: WITNESS_SINCE, cluster: older });
     cluster.accept(N1, token(N2, NOON + 1_000));
@@ -103,7 +107,7 @@ fn a_witness_gets_no_vm_and_no_volume() {
 #[test]
 fn a_witness_never_has_the_cas_key() {
     let mut cluster = with_witness();
-    let facts = HostInfo::default().with_level(LEVEL).with_ca_key(true);
+    let facts = HostCapabilities::default().with_level(LEVEL).with_ca_key(true);
     cluster.accept(N3, start_with(N3, FIRST_RUN, facts));
     assert!(!cluster.state.nodes[&N3].authority);
 }

@@ -75,7 +75,7 @@ use std::{
     time::Duration,
 };
 
-use request_handler::{AllowedGuestRequests, TestGuestResponse, TestGuestService};
+use request_handler::{TestGuestCommandAllowlist, TestGuestResponse, TestGuestService};
 
 /// Port of the line protocol.
 const TCP_PORT: u16 = 7000;
@@ -103,9 +103,9 @@ fn main() -> io::Result<()> {
 
     let boot = boot_id()?;
     let remote = if std::env::var_os("POLLUX_GUEST_REMOTE").is_some_and(|remote| remote == "ledger") {
-        AllowedGuestRequests::Ledger
+        TestGuestCommandAllowlist::Ledger
     } else {
-        AllowedGuestRequests::Everything
+        TestGuestCommandAllowlist::Everything
     };
     let service = Arc::new(TestGuestService::new(boot, remote));
     let listener = TcpListener::bind(("0.0.0.0", TCP_PORT))?;
@@ -121,7 +121,7 @@ fn main() -> io::Result<()> {
     let dirtier = Arc::clone(&service);
     thread::spawn(move || dirtier.memory().dirty_forever());
 
-    if remote == AllowedGuestRequests::Ledger {
+    if remote == TestGuestCommandAllowlist::Ledger {
         let service = Arc::clone(&service);
         thread::spawn(move || power_off_when_idle(&service));
     }
@@ -187,7 +187,7 @@ fn power_off_when_idle(service: &TestGuestService) {
         thread::sleep(POLL_INTERVAL);
     }
     println!("pollux-guest: nobody asks any more");
-    if let Err(error) = power::execute(power::PowerAction::Off) {
+    if let Err(error) = power::execute(power::TestGuestPowerAction::Off) {
         println!("pollux-guest: the machine does not power off: {error}");
     }
 }

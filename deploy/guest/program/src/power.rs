@@ -17,7 +17,7 @@ const CODE_POWER: u16 = 116;
 const VALUE_PRESSED: i32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PowerAction {
+pub(crate) enum TestGuestPowerAction {
     Off,
     Reboot,
     /// Crash the kernel.
@@ -30,12 +30,12 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// Stops the machine: gracefully under systemd, otherwise immediately.
 ///
 /// Returns if that was refused, or has only been initiated.
-pub(crate) fn execute(action: PowerAction) -> io::Result<()> {
+pub(crate) fn execute(action: TestGuestPowerAction) -> io::Result<()> {
     println!("pollux-guest: {action:?}");
     let (mode, verb) = match action {
-        PowerAction::Off => (RebootMode::RB_POWER_OFF, "poweroff"),
-        PowerAction::Reboot => (RebootMode::RB_AUTOBOOT, "reboot"),
-        PowerAction::Panic => return fs::write("/proc/sysrq-trigger", "c"),
+        TestGuestPowerAction::Off => (RebootMode::RB_POWER_OFF, "poweroff"),
+        TestGuestPowerAction::Reboot => (RebootMode::RB_AUTOBOOT, "reboot"),
+        TestGuestPowerAction::Panic => return fs::write("/proc/sysrq-trigger", "c"),
     };
     if Path::new(SYSTEMD).is_dir() {
         let status = Command::new("systemctl").args(["--no-block", verb]).status()?;
@@ -64,7 +64,7 @@ fn watch(mut device: File) {
     let mut event = [0; EVENT_BYTES];
     while device.read_exact(&mut event).is_ok() {
         if is_power_press(&event)
-            && let Err(error) = execute(PowerAction::Off)
+            && let Err(error) = execute(TestGuestPowerAction::Off)
         {
             println!("pollux-guest: the power button was pressed, but {error}");
         }

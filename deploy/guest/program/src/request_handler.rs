@@ -12,7 +12,7 @@ use std::{
 use crate::{
     disk_workload::DiskWorkload,
     memory_workload::{DirtyMemoryWorkload, PageFill},
-    power::PowerAction,
+    power::TestGuestPowerAction,
     shell,
     traffic_generator::{self, TrafficFloodKind},
 };
@@ -24,17 +24,17 @@ const KEYS_MAX: usize = 65_536;
 pub(crate) enum TestGuestResponse {
     Line(String),
     /// `OK`, and then this.
-    Power(PowerAction),
+    Power(TestGuestPowerAction),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AllowedGuestRequests {
+pub(crate) enum TestGuestCommandAllowlist {
     Everything,
     /// Those that a ledger needs, and none that does something to the machine or its network.
     Ledger,
 }
 
-impl AllowedGuestRequests {
+impl TestGuestCommandAllowlist {
     fn allows(self, line: &str) -> bool {
         let word = line.split_ascii_whitespace().next();
         self == Self::Everything || matches!(word, Some("PING" | "HELLO" | "INC" | "GET" | "PUT"))
@@ -44,22 +44,22 @@ impl AllowedGuestRequests {
 /// The state behind the line protocol, one per boot.
 pub(crate) struct TestGuestService {
     boot: u64,
-    remote: AllowedGuestRequests,
+    remote: TestGuestCommandAllowlist,
     last_request: Mutex<Instant>,
     counter: AtomicU64,
-    register: Mutex<VersionedKeyValueRegister>,
+    register: Mutex<TestGuestKeyValueStore>,
     memory: DirtyMemoryWorkload,
     disk: DiskWorkload,
 }
 
 #[derive(Default)]
-struct VersionedKeyValueRegister {
+struct TestGuestKeyValueStore {
     version: u64,
     values: BTreeMap<String, String>,
 }
 
 impl TestGuestService {
-    pub(crate) fn new(boot: u64, remote: AllowedGuestRequests) -> Self {
+    pub(crate) fn new(boot: u64, remote: TestGuestCommandAllowlist) -> Self {
         Self {
             boot,
             remote,
@@ -117,9 +117,9 @@ impl TestGuestService {
             ["DISKFLUSH"] => self.disk.flush_sum(),
             ["DISKFLUSH", "each"] => self.disk.flush_each(),
             ["DISKADOPT", device, blocks] => self.disk.adopt(device, number(blocks)?),
-            ["POWEROFF"] => return Ok(TestGuestResponse::Power(PowerAction::Off)),
-            ["REBOOT"] => return Ok(TestGuestResponse::Power(PowerAction::Reboot)),
-            ["PANIC"] => return Ok(TestGuestResponse::Power(PowerAction::Panic)),
+            ["POWEROFF"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Off)),
+            ["REBOOT"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Reboot)),
+            ["PANIC"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Panic)),
             _ => Err("not a request; see the documentation of pollux-guest".to_owned()),
         };
         result.map(TestGuestResponse::Line)
@@ -138,7 +138,7 @@ impl TestGuestService {
         Ok(format!("OK {}", register.version))
     }
 
-    fn register(&self) -> MutexGuard<'_, VersionedKeyValueRegister> {
+    fn register(&self) -> MutexGuard<'_, TestGuestKeyValueStore> {
         // No code panics with the lock held, so poisoned state is still consistent.
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn counter_increments_and_appears_in_hello() {
-        let service = TestGuestService::new(0xabc, AllowedGuestRequests::Everything);
+        let service = TestGuestService::new(0xabc, TestGuestCommandAllowlist::Everything);
         assert_eq!(line(&service, "PING"), "PONG");
         assert_eq!(line(&service, "HELLO"), "boot 0000000000000abc counter 0");
         assert_eq!(line(&service, "INC"), "1");
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn register_returns_the_last_value() {
-        let service = TestGuestService::new(1, AllowedGuestRequests::Everything);
+        let service = TestGuestService::new(1, TestGuestCommandAllowlist::Everything);
         assert_eq!(line(&service, "GET a"), "ERR no such key");
         assert_eq!(line(&service, "PUT a one"), "OK 1");
         assert_eq!(line(&service, "PUT b two"), "OK 2");
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_register_is_bounded_but_known_keys_stay_writable() {
-        let service = TestGuestService::new(1, AllowedGuestRequests::Everything);
+        let service = TestGuestService::new(1, TestGuestCommandAllowlist::Everything);
         for key in 0..KEYS_MAX {
             line(&service, &format!("PUT k{key} v"));
         }
@@ -206,17 +206,17 @@ mod tests {
 
     #[test]
     fn run_preserves_command_whitespace() {
-        let service = TestGuestService::new(1, AllowedGuestRequests::Everything);
+        let service = TestGuestService::new(1, TestGuestCommandAllowlist::Everything);
         assert_eq!(line(&service, "RUN printf '%s' 'a  b'"), "EXIT 0 a  b");
         assert!(line(&service, "RUN").starts_with("ERR "));
     }
 
     #[test]
     fn parses_power_requests_and_refuses_invalid_ones() {
-        let service = TestGuestService::new(1, AllowedGuestRequests::Everything);
-        assert_eq!(service.handle("POWEROFF"), TestGuestResponse::Power(PowerAction::Off));
-        assert_eq!(service.handle("REBOOT"), TestGuestResponse::Power(PowerAction::Reboot));
-        assert_eq!(service.handle("PANIC"), TestGuestResponse::Power(PowerAction::Panic));
+        let service = TestGuestService::new(1, TestGuestCommandAllowlist::Everything);
+        assert_eq!(service.handle("POWEROFF"), TestGuestResponse::Power(TestGuestPowerAction::Off));
+        assert_eq!(service.handle("REBOOT"), TestGuestResponse::Power(TestGuestPowerAction::Reboot));
+        assert_eq!(service.handle("PANIC"), TestGuestResponse::Power(TestGuestPowerAction::Panic));
         for nonsense in
             ["", "POWEROFF now", "inc", "PUT a", "PUT a ERR", "DIRTY 1", "DIRTY x 1", "FILL 1 water", "FLOOD ip x 1 1"]
         {
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_guest_that_only_keeps_a_ledger_does_nothing_else() {
-        let service = TestGuestService::new(1, AllowedGuestRequests::Ledger);
+        let service = TestGuestService::new(1, TestGuestCommandAllowlist::Ledger);
         assert_eq!((line(&service, "INC"), line(&service, "GET")), ("1".to_owned(), "1".to_owned()));
         assert_eq!((line(&service, "PUT k v"), line(&service, "GET k")), ("OK 1".to_owned(), "v".to_owned()));
         for request in ["RUN true", " RUN true", "POWEROFF", "PANIC", "FILL 1 random", "DISK"] {

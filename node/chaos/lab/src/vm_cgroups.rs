@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use pollux_cgroup::Cgroup;
+use pollux_cgroup::VmCgroup;
 
 use crate::resource_names::LabName;
 
@@ -25,7 +25,7 @@ pub(crate) fn remove(lab: &LabName) {
         let parts = fs::read_dir(&group).into_iter().flatten().flatten().map(|part| part.path());
         for part in parts.filter(|part| part.is_dir()) {
             // A just-killed process may still be in it. If it does not exit, the group is reported as a leftover.
-            let _ = Cgroup::at(part).destroy();
+            let _ = VmCgroup::at(part).destroy();
         }
         let _ = fs::remove_dir(group);
     }

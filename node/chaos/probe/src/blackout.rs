@@ -15,7 +15,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    instrument::{ProbeInstrument, TOTAL},
+    instrument_interface::{ProbeInstrument, TOTAL},
     longest_gap::{LongestGapTracker, milliseconds},
     threads::{ProbeThreads, SharedProbeState},
 };
@@ -29,7 +29,7 @@ const ANSWER_BYTES_MAX: usize = 256;
 
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct BlackoutReport {
+pub struct ProbeBlackoutStats {
     /// The window's name.
     pub window: String,
     /// Datagrams sent.
@@ -56,7 +56,7 @@ pub struct BlackoutReport {
     pub counter_regressions: u64,
 }
 
-impl BlackoutReport {
+impl ProbeBlackoutStats {
     fn add(&mut self, other: &Self) {
         self.sent += other.sent;
         self.answered += other.answered;
@@ -77,8 +77,8 @@ impl BlackoutReport {
 #[derive(Debug)]
 struct BlackoutProbeState {
     start: Instant,
-    window: BlackoutReport,
-    total: BlackoutReport,
+    window: ProbeBlackoutStats,
+    total: ProbeBlackoutStats,
     answers: LongestGapTracker,
     sends: LongestGapTracker,
     /// The last answered probe of each slot.
@@ -93,8 +93,8 @@ impl BlackoutProbeState {
     fn new(start: Instant) -> Self {
         Self {
             start,
-            window: BlackoutReport::default(),
-            total: BlackoutReport { window: TOTAL.to_owned(), ..BlackoutReport::default() },
+            window: ProbeBlackoutStats::default(),
+            total: ProbeBlackoutStats { window: TOTAL.to_owned(), ..ProbeBlackoutStats::default() },
             answers: LongestGapTracker::new(start),
             sends: LongestGapTracker::new(start),
             answered: vec![0; REMEMBERED_PROBES],
@@ -146,7 +146,7 @@ impl BlackoutProbeState {
         }
     }
 
-    fn close_window(&mut self, name: &str, now: Instant) -> BlackoutReport {
+    fn close_window(&mut self, name: &str, now: Instant) -> ProbeBlackoutStats {
         let mut report = std::mem::take(&mut self.window);
         name.clone_into(&mut report.window);
         let gap_from = self.answers.longest_from(now).saturating_duration_since(self.start);
@@ -190,13 +190,13 @@ impl BlackoutProbe {
 }
 
 impl ProbeInstrument for BlackoutProbe {
-    type Report = BlackoutReport;
+    type Report = ProbeBlackoutStats;
 
-    fn mark(&self, name: &str) -> BlackoutReport {
+    fn mark(&self, name: &str) -> ProbeBlackoutStats {
         self.0.lock().close_window(name, Instant::now())
     }
 
-    fn finish(self) -> BlackoutReport {
+    fn finish(self) -> ProbeBlackoutStats {
         let mut state = self.0.lock();
         state.close_window("rest", Instant::now());
         state.total.clone()

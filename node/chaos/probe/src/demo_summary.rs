@@ -5,7 +5,9 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{blackout::BlackoutReport, instrument::TOTAL, ledger::AckLedgerReport, split_brain::SplitBrainReport};
+use crate::{
+    blackout::ProbeBlackoutStats, instrument_interface::TOTAL, ledger::AckLedgerReport, split_brain::SplitBrainReport,
+};
 
 /// Every figure of the chapter `migrate`, all measured from outside the guest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,7 +52,7 @@ pub struct LockstepDemoSummary {
 impl LockstepDemoSummary {
     /// Makes the summary of the reports; a window whose name begins with `prefix` is a kill.
     pub fn from_reports(
-        blackout: &[BlackoutReport],
+        blackout: &[ProbeBlackoutStats],
         ledger: &[AckLedgerReport],
         owners: &[SplitBrainReport],
         prefix: &str,
@@ -95,7 +97,7 @@ impl MedianAndMax {
 impl MigrationDemoSummary {
     /// Summarizes the reports. A window whose name starts with `prefix` is a migration.
     pub fn from_reports(
-        blackout: &[BlackoutReport],
+        blackout: &[ProbeBlackoutStats],
         ledger: &[AckLedgerReport],
         owners: &[SplitBrainReport],
         prefix: &str,
@@ -125,7 +127,7 @@ fn totals<'a>(
 }
 
 /// The longest gap in each window whose name begins with `prefix`.
-fn gaps(blackout: &[BlackoutReport], prefix: &str) -> Vec<f64> {
+fn gaps(blackout: &[ProbeBlackoutStats], prefix: &str) -> Vec<f64> {
     blackout.iter().filter(|report| report.window.starts_with(prefix)).map(|report| report.longest_gap_ms).collect()
 }
 
@@ -140,11 +142,11 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
 mod tests {
     use super::*;
 
-    fn reports() -> (Vec<BlackoutReport>, Vec<AckLedgerReport>, Vec<SplitBrainReport>) {
-        let gap = |window: &str, longest_gap_ms| BlackoutReport {
+    fn reports() -> (Vec<ProbeBlackoutStats>, Vec<AckLedgerReport>, Vec<SplitBrainReport>) {
+        let gap = |window: &str, longest_gap_ms| ProbeBlackoutStats {
             window: window.to_owned(),
             longest_gap_ms,
-            ..BlackoutReport::default()
+            ..ProbeBlackoutStats::default()
         };
         let blackout = vec![gap("before", 900.0), gap("move-1", 20.0), gap("move-2", 31.5), gap(TOTAL, 900.0)];
         let ledger = AckLedgerReport { window: TOTAL.to_owned(), acked: 7, ..AckLedgerReport::default() };

@@ -20,7 +20,7 @@
 pub mod blackout;
 pub mod demo_summary;
 pub mod guest_connection;
-pub mod instrument;
+pub mod instrument_interface;
 pub mod interface_counters;
 pub mod ledger;
 pub mod linearizability;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     guest_connection::{GuestProbeConnection, RETRY_PAUSE, unexpected_response},
-    instrument::{ProbeInstrument, TOTAL},
+    instrument_interface::{ProbeInstrument, TOTAL},
     linearizability::RegisterHistories,
     threads::{ProbeThreads, SharedProbeState},
 };

@@ -15,7 +15,7 @@ use pollux_probe::{
     blackout::BlackoutProbe,
     demo_summary::{self, LockstepDemoSummary, MigrationDemoSummary},
     guest_connection::GuestProbeConnection,
-    instrument::run_interactive,
+    instrument_interface::run_interactive,
     ledger::{AckLedgerOptions, AckLedgerProbe},
     linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe},
     output_commit::early_frames,
@@ -213,7 +213,7 @@ fn run(command: ProbeSubcommand) -> Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn measure(instrument: impl pollux_probe::instrument::ProbeInstrument) -> Result<()> {
+fn measure(instrument: impl pollux_probe::instrument_interface::ProbeInstrument) -> Result<()> {
     run_interactive(instrument, io::stdin().lock(), io::stdout().lock())
 }
 

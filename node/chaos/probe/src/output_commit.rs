@@ -39,7 +39,7 @@ enum OutputCommitEvent {
 }
 
 /// The pair of a primary.
-struct TracedLockstepPair {
+struct OutputCommitCheckedPair {
     id: String,
     hold: u64,
     /// The secondary's number for each epoch.
@@ -51,14 +51,14 @@ struct TracedLockstepPair {
 /// # Errors
 /// An event is malformed, or no frame left while the guest was in lockstep, so that the logs prove nothing.
 pub fn early_frames<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<u64> {
-    let mut primaries: BTreeMap<usize, TracedLockstepPair> = BTreeMap::new();
+    let mut primaries: BTreeMap<usize, OutputCommitCheckedPair> = BTreeMap::new();
     // For each pair, its secondary and the last epoch that it applied.
     let mut applied: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     let (mut checked, mut early) = (0_u64, 0);
     for (_, node, event) in events(logs)? {
         match event {
             OutputCommitEvent::HoldStarted { pair, hold } => {
-                primaries.insert(node, TracedLockstepPair { id: pair, hold, numbers: BTreeMap::new() });
+                primaries.insert(node, OutputCommitCheckedPair { id: pair, hold, numbers: BTreeMap::new() });
             }
             OutputCommitEvent::HoldEnded { hold } => {
                 primaries.retain(|primary, pair| *primary != node || pair.hold > hold)

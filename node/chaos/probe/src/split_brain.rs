@@ -29,7 +29,7 @@ use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    instrument::{ProbeInstrument, TOTAL},
+    instrument_interface::{ProbeInstrument, TOTAL},
     interface_counters,
     longest_gap::{LongestGapTracker, milliseconds},
     threads::{ProbeThreads, SharedProbeState},

@@ -11,7 +11,7 @@ use crate::fake::FakeGuest;
 use pollux_probe::{
     blackout::BlackoutProbe,
     guest_connection::GuestProbeConnection,
-    instrument::{ProbeInstrument, run_interactive},
+    instrument_interface::{ProbeInstrument, run_interactive},
     ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
     linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe},
 };

@@ -14,9 +14,9 @@ const STEP: Duration = Duration::from_millis(100);
 
 /// Shared by its clones.
 #[derive(Clone, Debug, Default)]
-pub struct CancellationFlag(Arc<AtomicBool>);
+pub struct ChaosRunCancellationFlag(Arc<AtomicBool>);
 
-impl CancellationFlag {
+impl ChaosRunCancellationFlag {
     /// Ends every wait.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);

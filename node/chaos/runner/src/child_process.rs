@@ -15,7 +15,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cancellation_flag::CancellationFlag;
+use crate::cancellation_flag::ChaosRunCancellationFlag;
 
 /// Interval between checks for process exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -52,7 +52,11 @@ pub struct ChildProcessOutput {
 ///
 /// # Errors
 /// It cannot be started.
-pub fn run(command: &mut Command, limit: Duration, interrupt: &CancellationFlag) -> io::Result<ChildProcessOutput> {
+pub fn run(
+    command: &mut Command,
+    limit: Duration,
+    interrupt: &ChaosRunCancellationFlag,
+) -> io::Result<ChildProcessOutput> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // In its own process group, so that only we receive Ctrl-C and its children are killed with it.
     let mut child = command.process_group(0).spawn()?;
@@ -67,7 +71,7 @@ pub fn run(command: &mut Command, limit: Duration, interrupt: &CancellationFlag)
 /// It cannot be started, or fails. The error includes its stderr.
 pub fn run_checked(command: &mut Command) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = run(command, COMMAND_TIMEOUT, &CancellationFlag::default());
+    let output = run(command, COMMAND_TIMEOUT, &ChaosRunCancellationFlag::default());
     let output = output.with_context(|| format!("cannot start {program}; run deploy/packages"))?;
     ensure!(output.end == ChildExitReason::Code(0), "{program} failed ({:?}): {}", output.end, output.stderr.trim());
     Ok(())
@@ -85,7 +89,11 @@ pub fn wait_timeout(child: &mut Child, limit: Duration) -> bool {
     }
 }
 
-fn wait_or_kill(child: &mut Child, limit: Duration, interrupt: &CancellationFlag) -> io::Result<ChildExitReason> {
+fn wait_or_kill(
+    child: &mut Child,
+    limit: Duration,
+    interrupt: &ChaosRunCancellationFlag,
+) -> io::Result<ChildExitReason> {
     let started = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
@@ -135,28 +143,29 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn shell(script: &str, limit: Duration, interrupt: &CancellationFlag) -> ChildProcessOutput {
+    fn shell(script: &str, limit: Duration, interrupt: &ChaosRunCancellationFlag) -> ChildProcessOutput {
         run(Command::new("sh").args(["-c", script]), limit, interrupt).expect("there is a shell")
     }
 
     #[test]
     fn captures_output_and_exit_status() {
-        let output = shell("echo out; echo err >&2; exit 3", TIMEOUT, &CancellationFlag::default());
+        let output = shell("echo out; echo err >&2; exit 3", TIMEOUT, &ChaosRunCancellationFlag::default());
         assert_eq!((output.end, &*output.stdout, &*output.stderr), (ChildExitReason::Code(3), "out\n", "err\n"));
-        assert_eq!(shell("kill -9 $$", TIMEOUT, &CancellationFlag::default()).end, ChildExitReason::Signal);
+        assert_eq!(shell("kill -9 $$", TIMEOUT, &ChaosRunCancellationFlag::default()).end, ChildExitReason::Signal);
     }
 
     #[test]
     fn timeout_kills_the_process_group() {
         let started = Instant::now();
-        let output = shell("sleep 60 & echo begun; sleep 60", Duration::from_millis(300), &CancellationFlag::default());
+        let output =
+            shell("sleep 60 & echo begun; sleep 60", Duration::from_millis(300), &ChaosRunCancellationFlag::default());
         assert_eq!((output.end, output.stdout.as_str()), (ChildExitReason::TimedOut, "begun\n"));
         assert!(started.elapsed() < KILL_TIMEOUT, "a child process still holds its standard output");
     }
 
     #[test]
     fn interrupt_kills_the_command() {
-        let interrupt = CancellationFlag::default();
+        let interrupt = ChaosRunCancellationFlag::default();
         interrupt.set();
         assert_eq!(shell("sleep 60", TIMEOUT, &interrupt).end, ChildExitReason::Interrupted);
     }

@@ -6,7 +6,7 @@ use pollux_state::chaos::FaultKind;
 use serde_json::{from_value, json};
 
 use crate::{
-    cluster::{
+    cluster_status::{
         cli_json::{ClusterStatusJson, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
         inventory::ClusterInventory,
     },

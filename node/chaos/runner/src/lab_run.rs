@@ -6,8 +6,8 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, anyhow};
 
 use crate::{
-    cancellation_flag::CancellationFlag,
-    cluster::inventory::ClusterInventory,
+    cancellation_flag::ChaosRunCancellationFlag,
+    cluster_status::inventory::ClusterInventory,
     inject::recovery_wait,
     judge::{
         record::{ChaosRunRecord, FaultRoundRecord, OutageLimits, WatchedVmRecord},
@@ -15,11 +15,11 @@ use crate::{
         verdict::{ChaosRuleViolation, VerdictRule, judge_round},
     },
     lab::{
-        guest_definitions::{LabGuest, guests, node},
-        lab_setup::{ChaosTestbed, TestbedConfig},
+        guest_definitions::{LabVmDefinition, guests, node},
+        lab_setup::{RunningLabTestbed, TestbedConfig},
     },
     observe::guest_monitor::GuestProbeSet,
-    output::{evidence, stats::ChaosStats},
+    output::{evidence, run_summary_counts::ChaosStats},
     round,
     scenario::schedule::{FaultSchedule, NextFaultRound, ScenarioPlayback},
 };
@@ -60,7 +60,7 @@ pub struct FinishedChaosRun {
 struct LabChaosRun<'a> {
     plan: &'a LabChaosRunPlan,
     log: ChaosRunRecorder<'a>,
-    interrupt: &'a CancellationFlag,
+    interrupt: &'a ChaosRunCancellationFlag,
     schedule: FaultSchedule,
     stats: ChaosStats,
 }
@@ -68,7 +68,7 @@ struct LabChaosRun<'a> {
 /// Names of the nodes of a lab, and its VMs.
 #[must_use]
 pub fn nodes_and_vms(config: &TestbedConfig) -> (Vec<String>, Vec<WatchedVmRecord>) {
-    let vm = |guest: &LabGuest| WatchedVmRecord { name: guest.name.to_owned(), protection: guest.protection };
+    let vm = |guest: &LabVmDefinition| WatchedVmRecord { name: guest.name.to_owned(), protection: guest.protection };
     ((1..=config.nodes).map(node).collect(), guests(config.vms).iter().map(vm).collect())
 }
 
@@ -78,7 +78,7 @@ pub fn run(
     plan: &LabChaosRunPlan,
     schedule: FaultSchedule,
     print: &dyn Fn(&str),
-    interrupt: &CancellationFlag,
+    interrupt: &ChaosRunCancellationFlag,
 ) -> FinishedChaosRun {
     let (nodes, vms) = nodes_and_vms(&plan.config);
     let record = ChaosRunRecord {
@@ -185,15 +185,15 @@ impl LabChaosRun<'_> {
         Ok(())
     }
 
-    fn set_up(&self) -> Result<(ChaosTestbed, ClusterInventory)> {
-        let testbed = ChaosTestbed::set_up(&self.plan.config, self.log.started, self.interrupt)?;
+    fn set_up(&self) -> Result<(RunningLabTestbed, ClusterInventory)> {
+        let testbed = RunningLabTestbed::set_up(&self.plan.config, self.log.started, self.interrupt)?;
         let inventory = recovery_wait::wait_healthy(&testbed)?;
         testbed.monitors.iter().for_each(GuestProbeSet::reset_blackout);
         Ok((testbed, inventory.ok_or_else(|| anyhow!("the run was interrupted"))?))
     }
 
     /// Reads back everything acknowledged, and checks that the lab leaves nothing behind.
-    fn finish_lab(&mut self, mut testbed: ChaosTestbed) {
+    fn finish_lab(&mut self, mut testbed: RunningLabTestbed) {
         if !self.interrupt.is_set() {
             let monitors = std::mem::take(&mut testbed.monitors);
             let lost = testbed.guests.iter().zip(monitors).filter_map(|(guest, monitor)| {
@@ -222,7 +222,13 @@ impl LabChaosRun<'_> {
     }
 
     /// Prints the violations and the journal from line `known` on, and saves the lab under this name.
-    fn preserve_lab(&mut self, name: &str, violations: &[ChaosRuleViolation], known: usize, testbed: ChaosTestbed) {
+    fn preserve_lab(
+        &mut self,
+        name: &str,
+        violations: &[ChaosRuleViolation],
+        known: usize,
+        testbed: RunningLabTestbed,
+    ) {
         let violations: Vec<String> = violations.iter().map(|finding| finding.what.clone()).collect();
         self.log.progress(&format!("BROKEN  in {name} of --seed {}:", self.plan.seed));
         violations.iter().for_each(|what| (self.log.print)(&format!("         - {what}")));

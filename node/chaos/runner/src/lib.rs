@@ -12,7 +12,7 @@
 
 pub mod cancellation_flag;
 pub mod child_process;
-pub mod cluster;
+pub mod cluster_status;
 #[cfg(test)]
 mod fixtures;
 pub mod inject;

@@ -20,11 +20,11 @@ mod canary_observer;
 mod cluster_snapshot;
 mod daemon_endpoints;
 mod error;
-mod fault_effects;
 mod operator_command;
 mod post_fault_observations;
 mod runner;
 mod targeting;
+mod user_vm_impact;
 mod vm_outage_monitor;
 
 use std::{
@@ -37,15 +37,15 @@ use pollux_api::{ApiError, ErrorCode, ErrorKind, FaultForecast};
 use pollux_state::chaos::FaultKind;
 
 use self::{
-    cluster_snapshot::ClusterSnapshot,
-    daemon_endpoints::DaemonEndpoints,
+    cluster_snapshot::ChaosClusterObservation,
+    daemon_endpoints::ChaosReachableDaemons,
     runner::RealHostChaosRunner,
     targeting::{FaultConstraints, ResolvedFault, resolve_fault},
 };
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     judge::{
-        pre_fault::PreFaultState,
+        pre_fault::PreFaultGuestState,
         record::{ChaosRunRecord, WatchedVmRecord},
     },
     observe::reachability_prober::{self, ReachabilityProbeError},
@@ -75,7 +75,7 @@ pub struct RealHostChaosConfig {
 /// A prepared run on real hosts.
 #[derive(Debug)]
 pub struct RealHostChaosRun {
-    endpoints: DaemonEndpoints,
+    endpoints: ChaosReachableDaemons,
     constraints: FaultConstraints,
     /// The program `pollux`.
     program: PathBuf,
@@ -110,7 +110,7 @@ impl RealHostChaosRun {
         config: RealHostChaosConfig,
         file: ScenarioFile,
         seed: u64,
-        interrupt: &CancellationFlag,
+        interrupt: &ChaosRunCancellationFlag,
     ) -> Result<Self, ApiError> {
         if file.watches.is_empty() && file.canaries.is_empty() {
             let todo =
@@ -131,7 +131,7 @@ impl RealHostChaosRun {
             let what = format!("{target} does not respond: {reason}");
             return Err(ApiError::new(ErrorCode::FailedPrecondition, what).todo(todo));
         }
-        let endpoints = DaemonEndpoints::open(&config.via, &config.socket, interrupt)?;
+        let endpoints = ChaosReachableDaemons::open(&config.via, &config.socket, interrupt)?;
         let snapshot = endpoints.snapshot(None)?;
         let mut named = file.watches.iter().map(|watch| &watch.vm).chain(&config.without);
         if let Some(name) = named.find(|name| snapshot.vm(name).is_none()) {
@@ -140,8 +140,10 @@ impl RealHostChaosRun {
         }
         let is_watched = |name: &String| file.watches.iter().any(|watch| watch.vm == *name);
         let watched = snapshot.vms.iter().filter(|vm| is_watched(&vm.name));
-        let watched = watched
-            .map(|vm| WatchedVmRecord { name: vm.name.clone(), protection: PreFaultState::from_vm(vm).protection });
+        let watched = watched.map(|vm| WatchedVmRecord {
+            name: vm.name.clone(),
+            protection: PreFaultGuestState::from_vm(vm).protection,
+        });
         let canaries =
             file.canaries.iter().map(|canary| WatchedVmRecord { name: canary.name(), protection: canary.protection });
         let vms: Vec<WatchedVmRecord> = watched.chain(canaries).collect();
@@ -168,7 +170,11 @@ impl RealHostChaosRun {
     }
 
     /// This fault on each node that can have it.
-    fn fault_on_each_node(&self, kind: FaultKind, snapshot: &ClusterSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn fault_on_each_node(
+        &self,
+        kind: FaultKind,
+        snapshot: &ChaosClusterObservation,
+    ) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut faults, mut spared) = (Vec::new(), Vec::new());
         for node in &self.nodes {
             let entry =
@@ -191,7 +197,7 @@ impl RealHostChaosRun {
         matches!(&entry.on, Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) if names.contains(vm))
     }
 
-    fn faults(&self, snapshot: &ClusterSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn faults(&self, snapshot: &ChaosClusterObservation) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut script, mut faults) = (self.script.clone(), Vec::new());
         loop {
             match script.next(|number, entry| resolve_fault(number, entry, snapshot, &self.constraints)) {
@@ -241,7 +247,7 @@ impl RealHostChaosRun {
         out: &Path,
         time: Option<Duration>,
         print: &dyn Fn(&str),
-        interrupt: &CancellationFlag,
+        interrupt: &ChaosRunCancellationFlag,
     ) -> Result<(ChaosRunRecord, ScenarioPlayback), ApiError> {
         let begun = RealHostChaosRunner::start(self, print, interrupt);
         let mut runner = begun.map_err(|error| ApiError::internal(format!("cannot watch the VMs: {error}")))?;

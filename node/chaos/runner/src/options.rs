@@ -9,13 +9,13 @@ use std::{
 use clap::Args;
 
 use crate::{
-    cluster::inventory::ClusterInventory,
+    cluster_status::inventory::ClusterInventory,
     lab::{guest_definitions::guests, lab_setup::TestbedConfig},
     lab_run::{LabChaosRunPlan, nodes_and_vms},
     live_run,
     output::evidence::unused_dir,
     scenario::{
-        operator_job::OperatorJobKind,
+        operator_job::ChaosOperatorJobKind,
         scenario_file::{ScenarioFile, ScenarioParseError},
         schedule::{FaultSchedule, ScenarioPlayback, find_incompatibility},
         targeting::kind_of,
@@ -116,7 +116,7 @@ impl ChaosRunOptions {
     ) -> Result<(LabChaosRunPlan, FaultSchedule), ChaosRunSetupError> {
         let file = self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile::default()), read)?;
         let mut commands = file.faults.iter().filter_map(|entry| entry.command.as_deref());
-        let snapshots = commands.any(|command| kind_of(command) == Ok(OperatorJobKind::Snapshot));
+        let snapshots = commands.any(|command| kind_of(command) == Ok(ChaosOperatorJobKind::Snapshot));
         let config = TestbedConfig {
             program,
             guest,

@@ -6,22 +6,22 @@ use std::{
 };
 
 use crate::{
-    cluster::inventory::{ClusterInventory, EXTRA_VOLUME, split_args, to_args},
+    cluster_status::inventory::{ClusterInventory, EXTRA_VOLUME, split_args, to_args},
     inject::{
         active_lab_fault::{ActiveLabFault, FaultOutcome, inject},
         cli_outcome::CliRunOutcome,
-        operator_jobs::{self, OperatorCommandError, OperatorJobResult},
+        operator_jobs::{self, ChaosOperatorCliError, ChaosOperatorJobResult},
         recovery_wait,
     },
     judge::{
-        fault_effects::GuestInFaultRound,
+        fault_impact_per_guest::GuestInFaultRound,
         operator_actions::{OperatorAction, OperatorImpact},
         record::{FaultRoundRecord, PostFaultRecoveryResult},
     },
-    lab::lab_setup::ChaosTestbed,
+    lab::lab_setup::RunningLabTestbed,
     observe::guest_monitor::GuestObservations,
     output::formatting::whole_ms,
-    scenario::{generator::PlannedFaultRound, operator_job::OperatorJobKind},
+    scenario::{generator::PlannedFaultRound, operator_job::ChaosOperatorJobKind},
     scoped_threads::{join, parallel_map},
 };
 
@@ -38,7 +38,7 @@ pub struct FaultRoundResult {
     /// The round as the record has it.
     pub recorded: FaultRoundRecord,
     /// The outcomes of an operator's commands.
-    pub outcomes: Vec<(OperatorJobKind, CliRunOutcome)>,
+    pub outcomes: Vec<(ChaosOperatorJobKind, CliRunOutcome)>,
     /// The final cluster state, if it recovered.
     pub after: Option<ClusterInventory>,
 }
@@ -46,7 +46,7 @@ pub struct FaultRoundResult {
 /// Runs one round in a cluster known to be healthy. `began_ms` is the start of the run in Unix milliseconds. An
 /// interrupt shortens the waits and checks.
 pub fn play(
-    testbed: &mut ChaosTestbed,
+    testbed: &mut RunningLabTestbed,
     round: &PlannedFaultRound,
     before: &ClusterInventory,
     began_ms: u64,
@@ -132,10 +132,10 @@ fn initial_record(
 
 /// The operator's jobs, each on a thread of its own, and the fault.
 fn run_jobs_and_fault(
-    testbed: &ChaosTestbed,
+    testbed: &RunningLabTestbed,
     round: &PlannedFaultRound,
     before: &ClusterInventory,
-) -> (ActiveLabFault, Vec<OperatorJobResult>) {
+) -> (ActiveLabFault, Vec<ChaosOperatorJobResult>) {
     let chosen = round.jobs.iter().map(|job| (*job, job.commands(before)));
     let scripted = round.command.iter().map(|(job, command)| (*job, vec![split_args(command)]));
     let jobs: Vec<_> = chosen.chain(scripted).collect();
@@ -149,7 +149,7 @@ fn run_jobs_and_fault(
 }
 
 /// Has each guest verify its disk and memory.
-fn check_guests(testbed: &ChaosTestbed) -> Vec<String> {
+fn check_guests(testbed: &RunningLabTestbed) -> Vec<String> {
     let guests = testbed.guests.iter().zip(&testbed.monitors).zip(testbed.sizes);
     let errors = parallel_map(guests, |((guest, monitor), size)| {
         let found = monitor.check_integrity(size, &testbed.interrupt).into_iter();
@@ -160,7 +160,7 @@ fn check_guests(testbed: &ChaosTestbed) -> Vec<String> {
 }
 
 /// Checks that all replicas of each volume are identical.
-fn verify_volumes(testbed: &ChaosTestbed, inventory: &ClusterInventory, recorded: &mut FaultRoundRecord) {
+fn verify_volumes(testbed: &RunningLabTestbed, inventory: &ClusterInventory, recorded: &mut FaultRoundRecord) {
     let is_ours =
         |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
     let volumes: Vec<&str> = inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours).collect();
@@ -182,7 +182,7 @@ fn verify_volumes(testbed: &ChaosTestbed, inventory: &ClusterInventory, recorded
 ///
 /// # Errors
 /// They differ, or the command violated the CLI contract.
-fn verify(testbed: &ChaosTestbed, volume: &str) -> Result<Option<CliRunOutcome>, OperatorCommandError> {
+fn verify(testbed: &RunningLabTestbed, volume: &str) -> Result<Option<CliRunOutcome>, ChaosOperatorCliError> {
     let mut tries = 1..VERIFY_ATTEMPTS;
     while !testbed.interrupt.is_set() {
         match operator_jobs::run_command(testbed, 0, &to_args(&["volume", "verify", volume]))? {

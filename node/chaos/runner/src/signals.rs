@@ -8,7 +8,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::cancellation_flag::CancellationFlag;
+use crate::cancellation_flag::ChaosRunCancellationFlag;
 
 /// Exit code after a signal, as a shell reports it for SIGINT.
 pub const INTERRUPTED: u8 = 130;
@@ -27,10 +27,10 @@ pub async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Option<T> {
 /// # Errors
 /// The work panicked, and has already printed why.
 pub async fn run_gracefully<T: Send + 'static>(
-    work: impl FnOnce(&CancellationFlag) -> T + Send + 'static,
+    work: impl FnOnce(&ChaosRunCancellationFlag) -> T + Send + 'static,
     on_signal: impl FnOnce(),
 ) -> Result<Option<T>> {
-    let interrupt = CancellationFlag::default();
+    let interrupt = ChaosRunCancellationFlag::default();
     let (ended, mut end) = oneshot::channel();
     let shared = interrupt.clone();
     // The receiver may be gone.
@@ -85,7 +85,7 @@ mod tests {
         unistd::Pid,
     };
 
-    use super::{CancellationFlag, SignalKind, run_gracefully, signal, unless_interrupted};
+    use super::{ChaosRunCancellationFlag, SignalKind, run_gracefully, signal, unless_interrupted};
 
     #[tokio::test]
     async fn completed_work_returns_its_result() {
@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test]
     async fn first_signal_stops_work_gracefully() {
-        let work = |interrupt: &CancellationFlag| {
+        let work = |interrupt: &ChaosRunCancellationFlag| {
             // Repeat, since the handler may not be installed yet.
             while !interrupt.is_set() {
                 kill(Pid::this(), Signal::SIGTERM).unwrap();

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     child_process::{self, collect_output, spawn_reader},
 };
 
@@ -26,7 +26,7 @@ const OPTIONS: &str = "-N -T -a -x -S none -o BatchMode=yes -o ExitOnForwardFail
 
 /// The reason why a host's socket cannot be forwarded.
 #[derive(Debug, thiserror::Error)]
-pub enum SshTunnelError {
+pub enum ChaosSshTunnelError {
     /// A program is missing.
     #[error("cannot start `ssh`; install openssh-client and util-linux")]
     NoSsh(#[source] io::Error),
@@ -62,8 +62,8 @@ impl SshTunnel {
         host: &str,
         remote: &Path,
         local: PathBuf,
-        interrupt: &CancellationFlag,
-    ) -> Result<Self, SshTunnelError> {
+        interrupt: &ChaosRunCancellationFlag,
+    ) -> Result<Self, ChaosSshTunnelError> {
         // `setpriv` has the kernel end it with this process, however that ends.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "TERM", "ssh"]).args(OPTIONS.split_whitespace());
@@ -75,20 +75,20 @@ impl SshTunnel {
         command: &mut Command,
         host: &str,
         local: PathBuf,
-        interrupt: &CancellationFlag,
-    ) -> Result<Self, SshTunnelError> {
+        interrupt: &ChaosRunCancellationFlag,
+    ) -> Result<Self, ChaosSshTunnelError> {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         // In a group of its own: after Ctrl-C the run still has faults to end.
-        let mut ssh = command.process_group(0).spawn().map_err(SshTunnelError::NoSsh)?;
+        let mut ssh = command.process_group(0).spawn().map_err(ChaosSshTunnelError::NoSsh)?;
         let stderr = spawn_reader(ssh.stderr.take());
         let mut tunnel = Self { ssh, socket: local };
         let started = Instant::now();
         while !tunnel.socket.exists() {
             if !tunnel.is_open() {
-                return Err(SshTunnelError::Refused { host: host.to_owned(), stderr: last_line(&stderr) });
+                return Err(ChaosSshTunnelError::Refused { host: host.to_owned(), stderr: last_line(&stderr) });
             }
             if interrupt.is_set() || started.elapsed() > OPEN_TIMEOUT {
-                return Err(SshTunnelError::Timeout { host: host.to_owned() });
+                return Err(ChaosSshTunnelError::Timeout { host: host.to_owned() });
             }
             interrupt.sleep(POLL_INTERVAL);
         }
@@ -129,7 +129,7 @@ mod tests {
     fn open(script: &str, local: &Path) -> Result<SshTunnel, String> {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]).arg(local);
-        let opened = SshTunnel::spawn(&mut shell, "n1", local.to_owned(), &CancellationFlag::default());
+        let opened = SshTunnel::spawn(&mut shell, "n1", local.to_owned(), &ChaosRunCancellationFlag::default());
         opened.map_err(|error| error.to_string())
     }
 

@@ -13,8 +13,8 @@
 //! The machine is destroyed with the actor.
 
 mod handle;
-mod lockstep;
 mod lockstep_hotplug;
+mod lockstep_output_gate;
 mod pair_change;
 mod proposals;
 
@@ -34,10 +34,10 @@ use pollux_state::{
     vm::{LockstepPolicy, Vm, VmOwnershipPhase, VmSpec},
 };
 use pollux_vm::{
-    GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
-    VmReplicatedState,
+    GuestPreservationStatus, PreviousDaemonLeftovers, VmCore, VmEffect, VmEffectTicket, VmEvent, VmReplicatedState,
+    VmRoleActivityKind,
     events_and_effects::MigrationProgress,
-    migration_messages::{ControlStreamHeader, StandbyDevices},
+    migration_messages::{ControlStreamHeader, MigrationStandbyDevices},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -57,7 +57,7 @@ use super::{
 };
 
 pub use handle::VmActorStatus;
-pub(super) use handle::{IncomingStream, VmActorHandle, VmActorMessage};
+pub(super) use handle::{IncomingReplicationStream, VmActorHandle, VmActorMessage};
 
 /// Maximum number of queued messages for an actor; further senders wait.
 pub(super) const MAILBOX_CAPACITY: usize = 256;
@@ -110,7 +110,7 @@ pub(super) struct VmActor {
     base: Option<PreviousPairFinalEpoch>,
     /// Streams of a migration that is committed but not yet admitted, because this node is still cleaning up after the
     /// previous one.
-    early_streams: Vec<IncomingStream>,
+    early_streams: Vec<IncomingReplicationStream>,
     stopwatch: MigrationPauseTimer,
     outage: OutageTimer,
     /// The proposal that completes a migration to this node. Downtime is measured after its response.
@@ -395,10 +395,10 @@ impl VmActor {
     }
 
     /// Routes a source's stream to its migration, now or once that is admitted.
-    fn route_stream(&mut self, stream: IncomingStream) {
+    fn route_stream(&mut self, stream: IncomingReplicationStream) {
         let op = match &stream {
-            IncomingStream::Control { header, .. } => header.op,
-            IncomingStream::Pages { header, .. } => header.op,
+            IncomingReplicationStream::Control { header, .. } => header.op,
+            IncomingReplicationStream::Pages { header, .. } => header.op,
         };
         let admitted = self.sink.as_ref().is_some_and(|sink| sink.is_for(op));
         let decided = self.core.view().vm.as_ref().is_some_and(|seen| seen.copied_by(op));
@@ -406,13 +406,15 @@ impl VmActor {
             return self.early_streams.push(stream);
         }
         match (stream, &mut self.sink) {
-            (IncomingStream::Control { peer, header, send, recv }, Some(sink)) => {
+            (IncomingReplicationStream::Control { peer, header, send, recv }, Some(sink)) => {
                 sink.control(peer, header, send, recv)
             }
-            (IncomingStream::Control { send, .. }, None) => refuse(send, "no incoming migration is expected"),
-            (IncomingStream::Pages { peer, header, recv }, Some(sink)) => sink.pages(peer, header, recv),
+            (IncomingReplicationStream::Control { send, .. }, None) => {
+                refuse(send, "no incoming migration is expected")
+            }
+            (IncomingReplicationStream::Pages { peer, header, recv }, Some(sink)) => sink.pages(peer, header, recv),
             // Dropping a page stream tells its source to stop.
-            (IncomingStream::Pages { .. }, None) => {}
+            (IncomingReplicationStream::Pages { .. }, None) => {}
         }
     }
 
@@ -500,13 +502,16 @@ impl VmActor {
         let switched =
             is_arriving(self.core.view()) || matches!(&event, VmEvent::ViewUpdated(view) if is_arriving(view));
         self.stopwatch.on_event(&event, switched);
-        if matches!((&event, before), (VmEvent::OwnerLost { .. }, VmActivity::Preparing | VmActivity::Secondary)) {
+        if matches!(
+            (&event, before),
+            (VmEvent::OwnerLost { .. }, VmRoleActivityKind::Preparing | VmRoleActivityKind::Secondary)
+        ) {
             self.outage.on_owner_lost(self.sink.as_ref().and_then(ReplicationSink::unresponsive_for));
         }
         let effects = self.core.on(self.shared.clock.now(), event);
         let doing = self.core.activity();
         let owns = self.core.view().vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
-        self.outage.update(doing == VmActivity::TakingOver, owns);
+        self.outage.update(doing == VmRoleActivityKind::TakingOver, owns);
         if resumed && let Some(pending) = self.outage.on_resumed() {
             self.report_outage(pending);
         }
@@ -528,7 +533,11 @@ impl VmActor {
             }
         }
         let gate = self.core.gate().filter(|_| !self.core.is_fenced());
-        let doing = if doing == VmActivity::Running && self.core.is_fenced() { VmActivity::Fenced } else { doing };
+        let doing = if doing == VmRoleActivityKind::Running && self.core.is_fenced() {
+            VmRoleActivityKind::Fenced
+        } else {
+            doing
+        };
         let status = VmActorStatus { activity: doing, gate, keep: self.core.keep_status(), progress: self.progress };
         if self.status.send_if_modified(|shown| std::mem::replace(shown, status) != *shown) {
             self.shared.notify_changed();
@@ -691,10 +700,11 @@ impl VmActor {
     }
 
     async fn launch(&mut self, from: GuestInitialState, generation: Generation) {
-        self.launch_with(from, generation, StandbyDevices { index: self.core.view().index, without: None }).await;
+        self.launch_with(from, generation, MigrationStandbyDevices { index: self.core.view().index, without: None })
+            .await;
     }
 
-    async fn launch_with(&mut self, from: GuestInitialState, generation: Generation, devices: StandbyDevices) {
+    async fn launch_with(&mut self, from: GuestInitialState, generation: Generation, devices: MigrationStandbyDevices) {
         let Some(spec) = self.spec.clone() else {
             return self.fail_later(VmEvent::MachineFailed("the VM's specification is missing".into()));
         };

@@ -15,7 +15,7 @@ use pollux_state::{
     vm::Vm,
 };
 use pollux_vm::{
-    GuestPreservationStatus, VmActivity,
+    GuestPreservationStatus, VmRoleActivityKind,
     convergence::MigrationForecastSample,
     migration_messages::{ControlStreamHeader, PageStreamHeader},
 };
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     DECISION_TIMEOUT_MS, VmActorSharedContext,
-    actor::{IncomingStream, VmActor, VmActorHandle, VmActorMessage, VmActorStatus},
+    actor::{IncomingReplicationStream, VmActor, VmActorHandle, VmActorMessage, VmActorStatus},
     console::ConsoleHandle,
     error::VmRequestError,
     hotplug_tracker::HotplugTracker,
@@ -245,7 +245,7 @@ impl VmActorRegistry {
             let span = tracing::error_span!("vm", %vm, generation = generation.0, operation = %op);
             return span.in_scope(|| refuse(send, "this node knows of no migration of this VM"));
         };
-        let stream = IncomingStream::Control { peer, header, send, recv };
+        let stream = IncomingReplicationStream::Control { peer, header, send, recv };
         // An actor that ends refuses the stream by ending.
         let _ = handle.sender.send(VmActorMessage::IncomingStream(stream)).await;
     }
@@ -253,7 +253,7 @@ impl VmActorRegistry {
     /// A source opened a page stream.
     pub async fn accept_page_stream(&self, peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream) {
         if let Some(handle) = self.wait_for_actor(header.vm, header.index).await {
-            let stream = IncomingStream::Pages { peer, header, recv };
+            let stream = IncomingReplicationStream::Pages { peer, header, recv };
             let _ = handle.sender.send(VmActorMessage::IncomingStream(stream)).await;
         }
     }
@@ -275,7 +275,8 @@ impl VmActorRegistry {
         let under_way = async {
             loop {
                 changes.mark_unchanged();
-                let takes_over = |handle: &VmActorHandle| handle.status.borrow().activity == VmActivity::TakingOver;
+                let takes_over =
+                    |handle: &VmActorHandle| handle.status.borrow().activity == VmRoleActivityKind::TakingOver;
                 let any = self.actors().values().any(takes_over);
                 if !any || changes.changed().await.is_err() {
                     return;
@@ -313,7 +314,7 @@ impl VmActorRegistry {
                 GuestPreservationStatus::Done | GuestPreservationStatus::Refused => false,
                 // Its actor does not know of it yet.
                 GuestPreservationStatus::NotRequested => {
-                    handle.guest.borrow().is_some() || activity == VmActivity::Starting
+                    handle.guest.borrow().is_some() || activity == VmRoleActivityKind::Starting
                 }
             }
         };

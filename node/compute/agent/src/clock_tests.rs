@@ -3,13 +3,13 @@
 use std::cell::Cell;
 
 use pollux_state::{
-    Outcome,
+    ApplyOutcome,
     id::{Generation, Incarnation, NodeId, Owner, VmId},
     vm::{DesiredVmState, Protection, VmOwnershipPhase, VmStopCause},
 };
 use pollux_vm::{
     Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEvent, VmReplicatedState, VmTimeouts,
-    replicated_state_view::VmRecord,
+    replicated_state_view::VmRecordForActor,
 };
 use tokio::time::advance;
 
@@ -63,7 +63,7 @@ async fn timer_fires_on_time_after_suspend() {
 async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
     let (me, vm) = (Owner { node: NodeId(1), incarnation: Incarnation(3) }, VmId(7));
     let mut core = VmCore::new(me, vm, VmTimeouts::default(), PreviousDaemonLeftovers::default());
-    let seen = VmRecord {
+    let seen = VmRecordForActor {
         ready: true,
         generation: Generation(4),
         phase: VmOwnershipPhase::Stopped { cause: VmStopCause::Operator },
@@ -88,7 +88,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
     };
     let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedState { index: 100, vm: Some(seen) }));
     let [VmEffect::Propose { ticket, .. }] = asked[..] else { panic!("no claim: {asked:?}") };
-    let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: Outcome::Owned(Generation(5)) };
+    let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: ApplyOutcome::Owned(Generation(5)) };
     let launched = core.on(clock.now(), answer);
     assert!(launched.iter().any(|effect| matches!(effect, VmEffect::Launch { .. })), "{launched:?}");
     advance(Duration::from_secs(1)).await;

@@ -27,7 +27,7 @@ pub struct ConsoleClientCountGuard {
 }
 
 /// Waits for changes of the console.
-pub struct ConsoleWatch {
+pub struct ConsoleChangeWaiter {
     guest: watch::Receiver<Option<Arc<dyn Guest>>>,
     status: watch::Receiver<VmActorStatus>,
     written: Option<watch::Receiver<u64>>,
@@ -53,7 +53,7 @@ impl ConsoleHandle {
     /// The guest, if its local machine shows the real screen, which a standby does not.
     #[must_use]
     pub fn visible_guest(&self) -> Option<Arc<dyn Guest>> {
-        use pollux_vm::VmActivity::{Fenced, OutputHeld, Running, Suspended, WaitingForLease};
+        use pollux_vm::VmRoleActivityKind::{Fenced, OutputHeld, Running, Suspended, WaitingForLease};
         let activity = self.handle.status.borrow().activity;
         self.guest().filter(|_| matches!(activity, Running | Fenced | OutputHeld | WaitingForLease | Suspended))
     }
@@ -88,8 +88,8 @@ impl ConsoleHandle {
 
     /// Subscribes to changes.
     #[must_use]
-    pub fn changes(&self) -> ConsoleWatch {
-        ConsoleWatch { guest: self.handle.guest.clone(), status: self.handle.status.clone(), written: None }
+    pub fn changes(&self) -> ConsoleChangeWaiter {
+        ConsoleChangeWaiter { guest: self.handle.guest.clone(), status: self.handle.status.clone(), written: None }
     }
 }
 
@@ -99,7 +99,7 @@ impl Drop for ConsoleClientCountGuard {
     }
 }
 
-impl ConsoleWatch {
+impl ConsoleChangeWaiter {
     /// Marks everything up to now as seen.
     pub fn mark_seen(&mut self) {
         self.status.mark_unchanged();

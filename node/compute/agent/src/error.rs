@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_replication::{GuestOperationError, ReplicationError};
+use pollux_replication::{ReplicatedGuestError, ReplicationError};
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::task::JoinError;
 
@@ -35,7 +35,7 @@ pub enum VmRequestError {
     #[error("cannot read the cluster state: {0}")]
     Log(#[source] BoxError),
     #[error(transparent)]
-    Guest(#[from] GuestOperationError),
+    Guest(#[from] ReplicatedGuestError),
     #[error(transparent)]
     Replication(#[from] ReplicationError),
     #[error(transparent)]

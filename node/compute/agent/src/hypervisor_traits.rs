@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_qemu::VncConnection;
 use pollux_replication::{
-    ConsoleLog, EpochStats, GuestOperationError, GuestResult, MemoryVerifyProgress, ReplicableGuest,
+    ConsoleLog, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
 };
 use pollux_state::{
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
@@ -22,13 +22,13 @@ use tokio::sync::{mpsc, watch};
 pub enum GuestResumeError {
     /// It has not executed anything with an effect, and its gate is closed.
     #[error("{0}")]
-    StillPaused(GuestOperationError),
+    StillPaused(ReplicatedGuestError),
     /// The same, and its machine has ended.
     #[error("{0}")]
-    Ended(GuestOperationError),
+    Ended(ReplicatedGuestError),
     /// It may have executed something.
     #[error("{0}")]
-    Unknown(GuestOperationError),
+    Unknown(ReplicatedGuestError),
 }
 
 /// Plugging in a device failed.
@@ -36,10 +36,10 @@ pub enum GuestResumeError {
 pub enum HotplugError {
     /// The guest does not have it.
     #[error("{0}")]
-    NotAttached(GuestOperationError),
+    NotAttached(ReplicatedGuestError),
     /// The guest may have it.
     #[error("{0}")]
-    Unknown(GuestOperationError),
+    Unknown(ReplicatedGuestError),
 }
 
 /// A guest's cumulative resource usage in one machine.
@@ -211,7 +211,7 @@ pub trait Guest: ReplicableGuest {
     /// Advances the running guest to `generation`. From now on each fence renewal lasts for `time`; earlier ones
     /// expire.
     async fn advance(&self, _generation: Generation, _time: Duration) -> GuestResult<()> {
-        Err(GuestOperationError::new("this guest cannot be protected"))
+        Err(ReplicatedGuestError::new("this guest cannot be protected"))
     }
 
     /// The number of secondaries for which its output was held, including the current one.
@@ -250,14 +250,14 @@ pub trait Guest: ReplicableGuest {
     /// Saves all that the next incarnation needs to resume this paused guest, which last ran at `generation`. The saved
     /// state outlives this machine.
     async fn keep(&self, _generation: Generation) -> GuestResult<()> {
-        Err(GuestOperationError::new("this guest cannot be kept"))
+        Err(ReplicatedGuestError::new("this guest cannot be kept"))
     }
 
     /// Replaces the machine with a standby on the same memory, which the owner's epochs may change meanwhile. The
     /// machine must be a standby, or paused at the end of its last epoch behind a closed gate.
     async fn step_down(&self, _request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         self.destroy().await;
-        Err(GuestOperationError::new("this guest cannot be protected"))
+        Err(ReplicatedGuestError::new("this guest cannot be protected"))
     }
 
     /// Destroys the machine, leaving no process, TAP, socket or memory. Idempotent.
@@ -266,7 +266,7 @@ pub trait Guest: ReplicableGuest {
     /// Measures a checkpoint pause by pausing the guest and saving its device state. Not cancel safe: the guest would
     /// stay paused.
     async fn measure_pause(&self) -> GuestResult<Duration> {
-        Err(GuestOperationError::new("this guest cannot be protected"))
+        Err(ReplicatedGuestError::new("this guest cannot be protected"))
     }
 
     /// Kills its process, to simulate a failure. The machine reports its end as usual.
@@ -295,7 +295,7 @@ pub trait Guest: ReplicableGuest {
 
     /// Grows a running guest's disk after the resize was committed.
     async fn grow(&self, _volume: VolumeId) -> GuestResult<()> {
-        Err(GuestOperationError::new("its disks cannot grow while it runs"))
+        Err(ReplicatedGuestError::new("its disks cannot grow while it runs"))
     }
 
     /// Hotplugs a committed device from `spec` into the guest running at `generation`. Does nothing if already
@@ -306,13 +306,13 @@ pub trait Guest: ReplicableGuest {
         _spec: &VmSpec,
         _device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        Err(HotplugError::NotAttached(GuestOperationError::new("its devices cannot change while it runs")))
+        Err(HotplugError::NotAttached(ReplicatedGuestError::new("its devices cannot change while it runs")))
     }
 
     /// Hot-unplugs a device from `spec`; afterwards this machine does not use it. `force` ejects an ISO even if the
     /// guest has locked the tray.
     async fn unplug(&self, _spec: &VmSpec, _device: &HotpluggableDevice, _force: bool) -> GuestResult<()> {
-        Err(GuestOperationError::new("its devices cannot change while it runs"))
+        Err(ReplicatedGuestError::new("its devices cannot change while it runs"))
     }
 
     /// Has its guest agent write out and freeze its file systems. `false`: it has no agent, or one that cannot.
@@ -350,7 +350,7 @@ pub trait Guest: ReplicableGuest {
 
     /// Connects to its screen.
     async fn screen(&self) -> GuestResult<VncConnection> {
-        Err(GuestOperationError::new("it has no screen"))
+        Err(ReplicatedGuestError::new("it has no screen"))
     }
 
     /// Sends key or pointer input between two pauses. `false`: nothing was sent, as the guest is not running behind an

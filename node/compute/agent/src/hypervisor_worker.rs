@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_replication::GuestOperationError;
+use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     AppliedState as Applied,
     id::{Generation, VmId},
     vm::VmSpec,
 };
-use pollux_vm::{VmEffectTicket, VmEvent, migration_messages::StandbyDevices};
+use pollux_vm::{VmEffectTicket, VmEvent, migration_messages::MigrationStandbyDevices};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -38,7 +38,7 @@ pub(super) enum HypervisorJob {
     /// machine. Its answer may arrive before the entry itself, and the VM's specification may have changed up to there.
     Launch {
         number: u64,
-        devices: StandbyDevices,
+        devices: MigrationStandbyDevices,
         request: Box<GuestLaunchRequest>,
         reports: mpsc::Receiver<GuestEvent>,
     },
@@ -140,7 +140,12 @@ impl HypervisorWorkerState {
         match job {
             // An end follows, or the actor is gone.
             HypervisorJob::Launch { .. } if self.cancel.is_cancelled() => {}
-            HypervisorJob::Launch { number, devices: StandbyDevices { index, without }, mut request, reports } => {
+            HypervisorJob::Launch {
+                number,
+                devices: MigrationStandbyDevices { index, without },
+                mut request,
+                reports,
+            } => {
                 if let Some(spec) = self.spec(request.vm, index).await {
                     request.spec = without.map(|device| spec.without_device(&device)).unwrap_or(spec);
                     self.launch(number, *request, reports).await;
@@ -196,7 +201,7 @@ impl HypervisorWorkerState {
                 self.send(VmActorMessage::GuestGone).await;
                 created
             }
-            None if origin == GuestInitialState::SameMemory => Err(GuestOperationError::new("its machine is gone")),
+            None if origin == GuestInitialState::SameMemory => Err(ReplicatedGuestError::new("its machine is gone")),
             None => self.host.launch(request).await,
         };
         let event = match created {

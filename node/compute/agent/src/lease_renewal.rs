@@ -35,9 +35,9 @@ const FIRST_TICKET: u64 = 1 << 29;
 
 /// The guests of a node that need a lease.
 #[derive(Default)]
-pub struct GuestLeases(Mutex<HashMap<VmId, HeldLease>>);
+pub struct GuestLeases(Mutex<HashMap<VmId, GuestNicFenceLease>>);
 
-struct HeldLease {
+struct GuestNicFenceLease {
     generation: Generation,
     guest: Weak<dyn Guest>,
     /// The time until which the kernel lets its frames pass.
@@ -52,7 +52,8 @@ impl GuestLeases {
         let mut all = self.0.lock();
         // Counted from the answer by which it was just resumed.
         let until = now + Duration::from_millis(FENCE_MS);
-        let held = all.entry(vm).or_insert_with(|| HeldLease { generation, guest: Arc::downgrade(guest), until });
+        let held =
+            all.entry(vm).or_insert_with(|| GuestNicFenceLease { generation, guest: Arc::downgrade(guest), until });
         held.generation = generation;
         held.until > now
     }
@@ -74,7 +75,7 @@ impl GuestLeases {
     }
 
     async fn renew(&self, log: &dyn ReplicatedLog, ticket: VmEffectTicket) -> Result<(), BoxError> {
-        let of = |(vm, held): (&VmId, &HeldLease)| Some((*vm, held.generation, held.guest.upgrade()?));
+        let of = |(vm, held): (&VmId, &GuestNicFenceLease)| Some((*vm, held.generation, held.guest.upgrade()?));
         let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.0.lock().iter().filter_map(of).collect();
         if guests.is_empty() {
             return Ok(());

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_replication::GuestOperationError;
+use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
@@ -37,13 +37,13 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps a guest paused until dropped, or until its time limit.
 #[derive(Debug)]
-pub struct GuestQuiesceGuard {
+pub struct TimedGuestPauseGuard {
     resume: oneshot::Sender<()>,
     resumed: oneshot::Receiver<Duration>,
     frozen: bool,
 }
 
-impl GuestQuiesceGuard {
+impl TimedGuestPauseGuard {
     /// True if its file systems are frozen, in addition to its vCPUs being paused.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
@@ -108,12 +108,12 @@ impl VmActorRegistry {
     /// # Errors
     /// See [`HotplugError`].
     pub async fn plug(&self, vm: VmId, spec: VmSpec, device: HotpluggableDevice) -> Result<(), HotplugError> {
-        let without = |error: VmRequestError| HotplugError::NotAttached(GuestOperationError::new(error));
+        let without = |error: VmRequestError| HotplugError::NotAttached(ReplicatedGuestError::new(error));
         self.rebuild_standby(vm, None).await.map_err(without)?;
         let (generation, guest) = self.running_guest(vm).await.map_err(without)?;
         // A separate task: the caller may be cancelled, and no device may stay half attached.
         let task = self.shared.tasks.spawn(async move { guest.plug(generation, &spec, &device).await });
-        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestOperationError::new(error))))
+        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(ReplicatedGuestError::new(error))))
     }
 
     /// Hot-unplugs a device from `spec`; afterwards this node does not use it.
@@ -147,7 +147,7 @@ impl VmActorRegistry {
     ///
     /// # Errors
     /// If the guest cannot be quiesced. It then runs as before.
-    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<GuestQuiesceGuard, VmRequestError> {
+    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<TimedGuestPauseGuard, VmRequestError> {
         let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmRequestError::NotReady)?;
         let guard = lock_quiesce(lock).await?;
         let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
@@ -171,7 +171,7 @@ async fn halt(
     guest: Arc<dyn Guest>,
     guard: OwnedMutexGuard<()>,
     time: Duration,
-) -> Result<GuestQuiesceGuard, VmRequestError> {
+) -> Result<TimedGuestPauseGuard, VmRequestError> {
     let (paused_tx, paused_rx) = oneshot::channel();
     let (resume, resume_rx) = oneshot::channel::<()>();
     let (resumed_tx, resumed_rx) = oneshot::channel();
@@ -183,7 +183,7 @@ async fn halt(
         let mut halted = guest.pause_briefly().await;
         let is_halted = halted.is_ok();
         if is_halted && !guest.wait_firmware_saved().await {
-            halted = Err(GuestOperationError::new("its firmware's variables or its TPM's state are not saved yet"));
+            halted = Err(ReplicatedGuestError::new("its firmware's variables or its TPM's state are not saved yet"));
         }
         if paused_tx.send(halted.map(|()| frozen)).is_ok() && is_halted {
             // Dropped, or too late: both mean the same.
@@ -202,7 +202,7 @@ async fn halt(
     // A separate task: the guest must resume even if the caller is cancelled.
     tasks.spawn(work.in_current_span());
     let frozen = paused_rx.await.map_err(|_| VmRequestError::ShuttingDown)??;
-    Ok(GuestQuiesceGuard { resume, resumed: resumed_rx, frozen })
+    Ok(TimedGuestPauseGuard { resume, resumed: resumed_rx, frozen })
 }
 
 #[cfg(test)]

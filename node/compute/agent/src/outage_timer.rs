@@ -24,12 +24,12 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) struct OutageTimer {
     /// When this secondary lost the owner, and how long that had been unresponsive.
     lost: Option<(Instant, Option<u32>)>,
-    decided: Option<FailoverAssignment>,
+    decided: Option<FailoverToThisNode>,
 }
 
 /// The VM was assigned to this node.
 #[derive(Debug, Clone, Copy)]
-struct FailoverAssignment {
+struct FailoverToThisNode {
     at: Instant,
     boots: bool,
     parts: OutageBreakdown,
@@ -47,7 +47,7 @@ impl OutageTimer {
             && owns
         {
             let parts = OutageBreakdown { noticed_ms, decided_ms: ms(at.elapsed()), ..OutageBreakdown::default() };
-            self.decided = Some(FailoverAssignment { at: Instant::now(), boots: false, parts });
+            self.decided = Some(FailoverToThisNode { at: Instant::now(), boots: false, parts });
         }
     }
 
@@ -56,7 +56,7 @@ impl OutageTimer {
     pub(super) fn on_unowned(&mut self, silence: Option<MeasuredHaRestartDelays>) {
         let decided = |MeasuredHaRestartDelays { noticed_ms, decided_ms }| {
             let parts = OutageBreakdown { noticed_ms: Some(noticed_ms), decided_ms, ..OutageBreakdown::default() };
-            FailoverAssignment { at: Instant::now(), boots: true, parts }
+            FailoverToThisNode { at: Instant::now(), boots: true, parts }
         };
         // A first attempt to start it belongs to the outage.
         self.decided = self.decided.filter(|it| it.boots && silence.is_some()).or_else(|| silence.map(decided));
@@ -64,7 +64,7 @@ impl OutageTimer {
 
     /// The guest is running. `None` if that ends no outage.
     pub(super) fn on_resumed(&mut self) -> Option<OutageAwaitingTraffic> {
-        let FailoverAssignment { at, boots, mut parts } = self.decided.take()?;
+        let FailoverToThisNode { at, boots, mut parts } = self.decided.take()?;
         parts.started_ms = ms(at.elapsed());
         Some(OutageAwaitingTraffic { since: Instant::now(), boots, parts })
     }

@@ -8,7 +8,7 @@ use pollux_api::Obstacle;
 use pollux_net::FrameCounters;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
-    node::HostInfo,
+    node::HostCapabilities,
     vm::VmSpec,
 };
 
@@ -16,9 +16,9 @@ use super::hypervisor_traits::{GuestLauncher, VolumeProvider};
 
 /// The machines of one host, for one incarnation of its daemon.
 #[async_trait]
-pub trait VmPlatform: GuestLauncher {
+pub trait HostHypervisorBackend: GuestLauncher {
     /// Adds the hypervisor's capabilities to this node's host info.
-    async fn probe_host(&self, info: HostInfo) -> HostInfo;
+    async fn probe_host(&self, info: HostCapabilities) -> HostCapabilities;
 
     /// The blockers that prevent a VM with this specification from running here.
     async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle>;
@@ -62,7 +62,7 @@ pub struct KeptGuestStoreConfig {
     /// Time for which they wait.
     pub wait: Duration,
     /// The generation at which this incarnation may resume a VM kept at the given one
-    /// ([`pollux_vm::replicated_state_view::VmRecord::kept_generation`]). `None` discards the guest.
+    /// ([`pollux_vm::replicated_state_view::VmRecordForActor::kept_generation`]). `None` discards the guest.
     pub resume_generation: Box<dyn Fn(VmId, Generation) -> Option<Generation> + Send>,
     /// The current generation of a volume. That of a VM rises with its pair, too.
     pub volume_generation: Box<dyn Fn(VolumeId) -> Option<Generation> + Send>,

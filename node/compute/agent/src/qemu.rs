@@ -10,10 +10,10 @@ mod drives;
 mod firmware;
 mod guest;
 mod guest_agent_monitor;
+mod host_backend;
 mod kept_across_restart;
 mod nics;
 mod pause_resume;
-mod platform;
 mod retained_memory;
 pub(crate) mod tpm;
 mod trial_state_load;
@@ -32,14 +32,14 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
-use pollux_cgroup::{Cgroup, CgroupError, NodeCgroups};
+use pollux_cgroup::{CgroupError, VmCgroup, VmCgroupTree};
 use pollux_memory::GuestMemory;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, BootSource, DirtyTrackingMode, GuestAgent, MachineConfig, NicTapFd, QemuLaunchPurpose, QemuMachine,
-    QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
+    Accelerator, BootSource, DirtyTrackingRequirement, GuestAgent, MachineConfig, NicTapFd, QemuLaunchPurpose,
+    QemuMachine, QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
 };
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::id::VmId;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::Mutex;
@@ -74,7 +74,7 @@ struct QemuMachineFactory {
     /// See [`VirtioOptions::without_ioeventfd`].
     without_ioeventfd: bool,
     users: QemuUidRange,
-    cgroups: Result<NodeCgroups, CgroupError>,
+    cgroups: Result<VmCgroupTree, CgroupError>,
     uefi: UefiImages,
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
@@ -129,7 +129,7 @@ impl QemuGuestLauncher {
         ioeventfd: Option<bool>,
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
-        let cgroups = NodeCgroups::open(group);
+        let cgroups = VmCgroupTree::open(group);
         let factory = QemuMachineFactory {
             spawner: QemuSpawner::start()?,
             binary,
@@ -258,7 +258,7 @@ impl QemuMachineFactory {
                 .map_err(error_context("its memory"))?;
             return Ok((Arc::new(memory), None));
         }
-        let kept = self.kept_guests.get().ok_or_else(|| GuestOperationError::new("this node keeps no guests"))?;
+        let kept = self.kept_guests.get().ok_or_else(|| ReplicatedGuestError::new("this node keeps no guests"))?;
         let (memory, state, since) = kept.take(request).await?;
         Ok((Arc::new(memory), Some((state, since))))
     }
@@ -279,7 +279,7 @@ impl QemuMachineFactory {
     }
 
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).
-    async fn create_cgroup(&self, purpose: &str, request: &GuestLaunchRequest) -> GuestResult<Option<Arc<Cgroup>>> {
+    async fn create_cgroup(&self, purpose: &str, request: &GuestLaunchRequest) -> GuestResult<Option<Arc<VmCgroup>>> {
         let Ok(groups) = &self.cgroups else { return Ok(None) };
         let (name, vcpus) = (format!("{purpose}-{}", request.vm.0), request.spec.vcpus);
         let (groups, memory_bytes) = (groups.clone(), video_memory_copy::memory_file_bytes(&request.spec));
@@ -295,7 +295,7 @@ impl QemuMachineFactory {
         memory: &Arc<GuestMemory>,
         ports: &mut Vec<NicPort>,
         sockets: DriveSockets,
-        group: Option<&Cgroup>,
+        group: Option<&VmCgroup>,
     ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let mut nics = Vec::new();
@@ -327,7 +327,7 @@ impl QemuMachineFactory {
         role: QemuLaunchPurpose,
         nics: Vec<NicTapFd>,
         sockets: DriveSockets,
-        group: Option<&Cgroup>,
+        group: Option<&VmCgroup>,
     ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let boot = if spec.kernel.is_empty() {
@@ -370,10 +370,10 @@ impl QemuMachineFactory {
             windows: spec.windows,
             role,
             identity: self.users.for_vm(request.vm),
-            cgroup: group.map(Cgroup::procs),
-            tracking: DirtyTrackingMode::Optional,
+            cgroup: group.map(VmCgroup::procs),
+            tracking: DirtyTrackingRequirement::Optional,
         };
-        let machine = QemuMachine::start(&self.spawner, launch).await.map_err(GuestOperationError::with_causes)?;
+        let machine = QemuMachine::start(&self.spawner, launch).await.map_err(ReplicatedGuestError::with_causes)?;
         Ok((machine, agent))
     }
 
@@ -402,17 +402,17 @@ async fn zero_memory(memory: &Arc<GuestMemory>) -> GuestResult<()> {
 
 /// Runs work whose duration depends on the size of the memory on a thread for blocking work.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> GuestResult<T> + Send + 'static) -> GuestResult<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestOperationError::new(error)))
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(ReplicatedGuestError::new(error)))
 }
 
 /// Kills every process left in a machine's control group.
-async fn destroy_cgroup(group: Option<Arc<Cgroup>>) {
+async fn destroy_cgroup(group: Option<Arc<VmCgroup>>) {
     let Some(group) = group else { return };
     if let Err(error) = blocking(move || group.destroy().map_err(error_context("its control group"))).await {
         tracing::error!(%error, "processes of a stopped guest remain; they will be killed again before the next start");
     }
 }
 
-fn error_context<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> GuestOperationError {
-    move |error| GuestOperationError(format!("{what}: {}", error_chain(&error)))
+fn error_context<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> ReplicatedGuestError {
+    move |error| ReplicatedGuestError(format!("{what}: {}", error_chain(&error)))
 }

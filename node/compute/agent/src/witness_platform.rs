@@ -5,12 +5,12 @@ use std::{io, sync::Arc};
 use async_trait::async_trait;
 use pollux_api::Obstacle;
 use pollux_net::FrameCounters;
-use pollux_replication::{GuestOperationError, GuestResult};
-use pollux_state::{node::HostInfo, vm::VmSpec};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
+use pollux_state::{node::HostCapabilities, vm::VmSpec};
 
 use super::{
     hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher, VolumeProvider},
-    platform::{KeptGuestStoreConfig, VmPlatform},
+    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
 
 /// The reason given for rejecting a VM.
@@ -23,13 +23,13 @@ pub struct WitnessPlatform;
 #[async_trait]
 impl GuestLauncher for WitnessPlatform {
     async fn launch(&self, _: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
-        Err(GuestOperationError::new(NO_VMS))
+        Err(ReplicatedGuestError::new(NO_VMS))
     }
 }
 
 #[async_trait]
-impl VmPlatform for WitnessPlatform {
-    async fn probe_host(&self, info: HostInfo) -> HostInfo {
+impl HostHypervisorBackend for WitnessPlatform {
+    async fn probe_host(&self, info: HostCapabilities) -> HostCapabilities {
         info
     }
 

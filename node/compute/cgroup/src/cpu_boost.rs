@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use crate::Cgroup;
+use crate::VmCgroup;
 
 /// The usual value of a control group's `cpu.weight`, and ten times that share.
 const WEIGHT: CpuBoostLevels = CpuBoostLevels { normal: "100", boosted: "1000" };
@@ -35,7 +35,7 @@ impl CpuBoost {
     ///
     /// # Errors
     /// The kernel has neither kind of group, or this process may not.
-    pub fn apply(group: Option<&Cgroup>, pid: i32) -> io::Result<Self> {
+    pub fn apply(group: Option<&VmCgroup>, pid: i32) -> io::Result<Self> {
         match group.map(|group| group.path.join("cpu.weight")).filter(|weight| weight.exists()) {
             Some(weight) => Self::write(&weight, WEIGHT),
             None => Self::write(format!("/proc/{pid}/autogroup").as_ref(), NICE),

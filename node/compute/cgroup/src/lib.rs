@@ -3,14 +3,14 @@
 //! ```text
 //!   CGROUP2 MOUNT / NODE / vm-12 / cgroup.procs     joined by the new process before anything of QEMU runs
 //! ```
-//! [`NodeCgroups`] belongs to a daemon, [`Cgroup`] to a machine. Creating a group kills the processes that an earlier
+//! [`VmCgroupTree`] belongs to a daemon, [`VmCgroup`] to a machine. Creating a group kills the processes that an earlier
 //! run left in it and waits until it is empty (safety rule 18); destroying it does the same and removes it. The caller
 //! names the node's own group. Two daemons on one host must not share that name, because each kills the processes it
 //! finds there. A [`MemoryHolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuBoost`]
 //! gives a machine CPU priority.
 //!
 //! Limits need the `memory` and `pids` controllers in this hierarchy. If the host has them in another (the hybrid
-//! layout), the groups have no limits, and [`NodeCgroups::limits_error`] gives the reason.
+//! layout), the groups have no limits, and [`VmCgroupTree::limits_error`] gives the reason.
 //!
 //! This package must never depend on what runs in the groups, such as QEMU: the lab also uses it, just to clear them.
 
@@ -80,15 +80,15 @@ pub enum CgroupControllerError {
 
 /// The groups of one daemon's VMs.
 #[derive(Debug, Clone)]
-pub struct NodeCgroups {
+pub struct VmCgroupTree {
     node: PathBuf,
     limits_error: Option<Arc<CgroupControllerError>>,
 }
 
-/// The group of one machine. Dropping it leaves the group in place until [`Cgroup::destroy`] or the next
-/// [`NodeCgroups::create`].
+/// The group of one machine. Dropping it leaves the group in place until [`VmCgroup::destroy`] or the next
+/// [`VmCgroupTree::create`].
 #[derive(Debug)]
-pub struct Cgroup {
+pub struct VmCgroup {
     path: PathBuf,
 }
 
@@ -114,7 +114,7 @@ pub fn find_mount(mountinfo: &str, wanted: impl Fn(&str, &str) -> bool) -> Optio
     mounts.min_by_key(|path| !path.starts_with("/sys/fs/cgroup"))
 }
 
-impl NodeCgroups {
+impl VmCgroupTree {
     /// Makes the group of the daemon called `node`, and kills the VMs that an earlier run left there.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ impl NodeCgroups {
         }
         let groups = Self { limits_error: enable_controllers(mount, &path).err().map(Arc::new), node: path };
         for group in children(&groups.node).into_iter().filter(|group| !group.is_holder()) {
-            // A process that the kernel cannot kill prevents only its own VM from starting ([`NodeCgroups::create`]).
+            // A process that the kernel cannot kill prevents only its own VM from starting ([`VmCgroupTree::create`]).
             if let Err(error) = group.destroy() {
                 tracing::error!(%error, "cannot kill the processes that an earlier run of this daemon left");
             }
@@ -149,8 +149,8 @@ impl NodeCgroups {
     ///
     /// # Errors
     /// Processes of an earlier machine survive the kill, or the kernel refuses.
-    pub fn create(&self, vm: &str, vcpus: u32, memory_bytes: u64) -> Result<Cgroup, CgroupError> {
-        let group = Cgroup { path: self.node.join(vm) };
+    pub fn create(&self, vm: &str, vcpus: u32, memory_bytes: u64) -> Result<VmCgroup, CgroupError> {
+        let group = VmCgroup { path: self.node.join(vm) };
         create(&group.path)?;
         group.kill_all()?;
         group.remove_children();
@@ -164,14 +164,14 @@ impl NodeCgroups {
     }
 
     /// The group of the [`MemoryHolderCommand`] with that name.
-    pub(crate) fn holder_group(&self, name: &str) -> Cgroup {
-        Cgroup { path: self.node.join(format!("{HOLDER_PREFIX}{name}")) }
+    pub(crate) fn holder_group(&self, name: &str) -> VmCgroup {
+        VmCgroup { path: self.node.join(format!("{HOLDER_PREFIX}{name}")) }
     }
 
     /// The names under which a holder keeps a file open, or did.
     #[must_use]
     pub fn held_names(&self) -> Vec<String> {
-        let name = |group: Cgroup| Some(group.path.file_name()?.to_str()?.strip_prefix(HOLDER_PREFIX)?.to_owned());
+        let name = |group: VmCgroup| Some(group.path.file_name()?.to_str()?.strip_prefix(HOLDER_PREFIX)?.to_owned());
         children(&self.node).into_iter().filter_map(name).collect()
     }
 
@@ -182,7 +182,7 @@ impl NodeCgroups {
     }
 }
 
-impl Cgroup {
+impl VmCgroup {
     /// The group in that directory, whoever made it.
     #[must_use]
     pub fn at(path: PathBuf) -> Self {
@@ -308,13 +308,13 @@ fn create(path: &Path) -> Result<(), CgroupError> {
     }
 }
 
-fn children(path: &Path) -> Vec<Cgroup> {
+fn children(path: &Path) -> Vec<VmCgroup> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    directories.map(|entry| Cgroup { path: entry.path() }).collect()
+    directories.map(|entry| VmCgroup { path: entry.path() }).collect()
 }
 
-/// Enables the controllers for the groups below `node`; the error is the reason for [`NodeCgroups::limits_error`].
+/// Enables the controllers for the groups below `node`; the error is the reason for [`VmCgroupTree::limits_error`].
 fn enable_controllers(mount: &Path, node: &Path) -> Result<(), CgroupControllerError> {
     for parent in [mount, node] {
         // For the throttle. Without it the throttle uses the older hierarchy, or refuses.

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Cgroup, CgroupError, NodeCgroups};
+use crate::{CgroupError, VmCgroup, VmCgroupTree};
 
 /// The program that keeps a file open: any that does not read its standard input.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ pub struct MemoryHolderCommand {
 #[derive(Debug)]
 pub struct RetainedMemoryHolder {
     process: Child,
-    group: Cgroup,
+    group: VmCgroup,
     /// The process reads the other end.
     _alive: PipeWriter,
 }
@@ -49,7 +49,7 @@ impl RetainedMemoryHolder {
     }
 }
 
-impl Cgroup {
+impl VmCgroup {
     /// Starts the only process of this group.
     fn start(&self, command: &mut Command) -> Result<Child, CgroupError> {
         crate::create(&self.path)?;
@@ -75,7 +75,7 @@ impl Cgroup {
     }
 }
 
-impl NodeCgroups {
+impl VmCgroupTree {
     /// Keeps `memory` open under that name, even if this process ends. Blocks.
     ///
     /// # Errors
@@ -141,9 +141,9 @@ mod tests {
     use super::*;
 
     /// A node's groups on this host, gone with the test. `None`: this host has none, or not for this user.
-    fn groups(name: &str) -> Option<(String, NodeCgroups)> {
+    fn groups(name: &str) -> Option<(String, VmCgroupTree)> {
         let node = format!("pollux-test-{name}-{}", std::process::id());
-        NodeCgroups::open(&node).ok().map(|groups| (node, groups))
+        VmCgroupTree::open(&node).ok().map(|groups| (node, groups))
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
         groups.hold("vm-7", file.into(), &holder).unwrap();
 
         // This kills everything else that an earlier incarnation left.
-        let next = NodeCgroups::open(&node).unwrap();
+        let next = VmCgroupTree::open(&node).unwrap();
         let (mut kept, mut text) = (next.open_held("vm-7").unwrap(), String::new());
         kept.rewind().unwrap();
         kept.read_to_string(&mut text).unwrap();

@@ -35,15 +35,15 @@ pub enum BootSource {
 
 /// A [`BootSource`] with its files open.
 pub(crate) enum BootFiles {
-    Kernel { kernel: BootFile, initrd: Option<BootFile>, append: String },
+    Kernel { kernel: QemuInheritedBootFile, initrd: Option<QemuInheritedBootFile>, append: String },
     Disk,
-    Sector(BootFile),
+    Sector(QemuInheritedBootFile),
 }
 
 /// A file that QEMU reopens through the descriptor it inherits, so that it needs no access to the directories above.
-pub(crate) struct BootFile(OwnedFd);
+pub(crate) struct QemuInheritedBootFile(OwnedFd);
 
-impl BootFile {
+impl QemuInheritedBootFile {
     /// Opens the file; when QEMU's user may not read it, a copy in memory takes its place.
     fn open(path: &Path, reader: Option<QemuProcessUser>) -> io::Result<Self> {
         // Opening a FIFO would wait for its writer, and with it every other launch; a regular file does not care.
@@ -80,7 +80,7 @@ impl BootFile {
 impl BootFiles {
     /// Opens the files that `boot` names; the error carries the path.
     pub(crate) fn open(boot: &BootSource, reader: Option<QemuProcessUser>) -> Result<Self, (PathBuf, io::Error)> {
-        let open = |path: &Path| BootFile::open(path, reader).map_err(|error| (path.to_owned(), error));
+        let open = |path: &Path| QemuInheritedBootFile::open(path, reader).map_err(|error| (path.to_owned(), error));
         Ok(match boot {
             BootSource::Kernel { kernel, initrd, append } => {
                 let initrd = initrd.as_deref().map(open).transpose()?;

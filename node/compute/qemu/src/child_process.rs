@@ -31,7 +31,7 @@ const STDERR_GRACE: Duration = Duration::from_secs(1);
 
 /// The status with which a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExitStatus {
+pub enum QemuExitStatus {
     /// It returned this code.
     Code(i32),
     /// It was killed by this signal.
@@ -40,7 +40,7 @@ pub enum ExitStatus {
     Unknown,
 }
 
-impl fmt::Display for ExitStatus {
+impl fmt::Display for QemuExitStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Code(code) => write!(f, "exit code {code}"),
@@ -54,7 +54,7 @@ impl fmt::Display for ExitStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QemuProcessExit {
     /// The status with which it ended.
-    pub status: ExitStatus,
+    pub status: QemuExitStatus,
     /// The last of its standard error, at most [`STDERR_TAIL_BYTES`].
     pub stderr_tail: String,
 }
@@ -99,10 +99,10 @@ impl UnreapedProcess {
     }
 
     /// Reaps it, waiting for its end unless `options` say otherwise.
-    fn reap(&mut self, options: WaitIdOptions) -> Option<ExitStatus> {
+    fn reap(&mut self, options: WaitIdOptions) -> Option<QemuExitStatus> {
         let status = match retry_on_intr(|| waitid(WaitId::PidFd(self.pidfd()), WaitIdOptions::EXITED | options)) {
             Ok(status) => describe(&status?),
-            Err(_) => ExitStatus::Unknown,
+            Err(_) => QemuExitStatus::Unknown,
         };
         self.reaped = true;
         Some(status)
@@ -118,11 +118,11 @@ impl Drop for UnreapedProcess {
     }
 }
 
-fn describe(status: &WaitIdStatus) -> ExitStatus {
+fn describe(status: &WaitIdStatus) -> QemuExitStatus {
     match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => ExitStatus::Code(code),
-        (None, Some(signal)) => ExitStatus::Signal(signal),
-        (None, None) => ExitStatus::Unknown,
+        (Some(code), _) => QemuExitStatus::Code(code),
+        (None, Some(signal)) => QemuExitStatus::Signal(signal),
+        (None, None) => QemuExitStatus::Unknown,
     }
 }
 
@@ -133,7 +133,7 @@ fn kill(pidfd: BorrowedFd<'_>) {
 
 /// The new process, as the spawner's thread hands it over.
 #[derive(Debug)]
-pub(crate) struct SpawnedProcess {
+pub(crate) struct SpawnedQemuProcess {
     pub(crate) name: String,
     pub(crate) process: UnreapedProcess,
     pub(crate) stderr: ChildStderr,
@@ -163,8 +163,8 @@ pub struct ChildProcess {
 
 impl ChildProcess {
     /// Begins to watch a new process; its tasks belong to `tasks` and end with it.
-    pub(crate) fn watch(spawned: SpawnedProcess, tasks: &TaskTracker) -> std::io::Result<Self> {
-        let SpawnedProcess { name, process, stderr, sockets, uffd } = spawned;
+    pub(crate) fn watch(spawned: SpawnedQemuProcess, tasks: &TaskTracker) -> std::io::Result<Self> {
+        let SpawnedQemuProcess { name, process, stderr, sockets, uffd } = spawned;
         let (pid, pidfd) = (process.pid, Arc::clone(&process.pidfd));
         let stderr = tokio::process::ChildStderr::from_std(stderr)?;
         let watched = sys::watch(pidfd.as_fd().try_clone_to_owned()?)?;
@@ -177,7 +177,7 @@ impl ChildProcess {
             let mut process = process;
             let status = loop {
                 // Readable means that the process has exited. An error means that the runtime is ending.
-                let Ok(mut guard) = watched.readable().await else { break ExitStatus::Unknown };
+                let Ok(mut guard) = watched.readable().await else { break QemuExitStatus::Unknown };
                 match process.reap(WaitIdOptions::NOHANG) {
                     Some(status) => break status,
                     None => guard.clear_ready(),
@@ -219,7 +219,7 @@ impl ChildProcess {
     pub async fn exited(&self) -> QemuProcessExit {
         let mut exit = self.exit.clone();
         let seen = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        seen.unwrap_or(QemuProcessExit { status: ExitStatus::Unknown, stderr_tail: String::new() })
+        seen.unwrap_or(QemuProcessExit { status: QemuExitStatus::Unknown, stderr_tail: String::new() })
     }
 
     /// The exit status and the tail of stderr; `None` while it runs.

@@ -17,7 +17,7 @@ use rustix::net::RecvFlags;
 use tokio::{io::Interest, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use output_hold::LockstepOutputHold;
+use output_hold::LockstepConsoleOutputHold;
 use ring::ConsoleRing;
 
 pub use ring::CONSOLE_RING_BYTES;
@@ -48,7 +48,7 @@ pub struct SerialConsole {
 #[derive(Debug, Default)]
 struct ConsoleBuffer {
     ring: ConsoleRing,
-    held: Option<LockstepOutputHold>,
+    held: Option<LockstepConsoleOutputHold>,
 }
 
 impl ConsoleBuffer {
@@ -109,7 +109,7 @@ impl SerialConsole {
 
     /// Holds back all further output until the `number`th secondary has it.
     pub fn hold(&self, number: u64) {
-        self.update(|state| state.held = Some(LockstepOutputHold::new(number, state.visible_end())));
+        self.update(|state| state.held = Some(LockstepConsoleOutputHold::new(number, state.visible_end())));
     }
 
     /// Marks the end of an epoch, while the guest is paused: all output until now belongs to it.

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use crate::{
     DeviceStateSaveError, QemuMachine, QmpError, RamBlockError, device_state::STATE_TIMEOUT, machine_config::MEMORY_ID,
-    qmp::PendingQmpReply, ram_blocks, ram_section::RamSection, virtio_init_detection,
+    qmp::PendingQmpReply, ram_block_addresses, ram_section::RamSection, virtio_init_detection,
 };
 
 /// QEMU's command for the devices alone.
@@ -86,14 +86,14 @@ enum CheckpointSaveMode {
 struct CachedDeviceStatePrefix {
     /// QEMU's memory.
     memory: File,
-    blocks: Vec<RamBlockCopy>,
+    blocks: Vec<DeviceRamBlockBaseline>,
     /// The whole state up to its devices.
     prefix: Bytes,
 }
 
 /// A block of QEMU's own memory, as the last whole state had it.
 #[derive(Debug, PartialEq, Eq)]
-struct RamBlockCopy {
+struct DeviceRamBlockBaseline {
     address: u64,
     content: Vec<u8>,
 }
@@ -252,14 +252,15 @@ impl QemuMachine {
         file: &mut Option<DeviceStateFile>,
     ) -> Result<CachedDeviceStatePrefix, DeviceCheckpointError> {
         let _guard = self.state_lock.lock().await;
-        let (memory, mut ram_blocks) = ram_blocks::query(self.qmp(), self.child().pid()).await?;
+        let (memory, mut ram_blocks) = ram_block_addresses::query(self.qmp(), self.child().pid()).await?;
         // A state in an unknown format still contains its video memory.
         let video = self.video().filter(|_| RamSection::parse(full).is_some());
         ram_blocks.retain(|block| block.name != MEMORY_ID && video.is_none_or(|it| it.address() != block.address));
         if ram_blocks.iter().map(|block| block.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(DeviceCheckpointError::BlocksTooLarge);
         }
-        let blocks = ram_blocks.into_iter().map(|block| RamBlockCopy::read(&memory, block.address, block.bytes));
+        let blocks =
+            ram_blocks.into_iter().map(|block| DeviceRamBlockBaseline::read(&memory, block.address, block.bytes));
         let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
         let devices = self.save_devices_fresh(file).await?;
         let beginning = beginning(full, &devices).ok_or(DeviceCheckpointError::Format)?;
@@ -304,7 +305,7 @@ impl DeviceStateFile {
     }
 }
 
-impl RamBlockCopy {
+impl DeviceRamBlockBaseline {
     fn read(memory: &File, address: u64, bytes: usize) -> io::Result<Self> {
         let mut content = vec![0; bytes];
         memory.read_exact_at(&mut content, address)?;

@@ -24,8 +24,8 @@ use rustix::{
 };
 
 use crate::{
-    DirtyTrackingMode, DirtyTrackingUnavailable, QemuProcessUser, QemuSpawnError,
-    child_process::{SpawnedProcess, UnreapedProcess},
+    DirtyTrackingRequirement, DirtyTrackingUnavailable, QemuProcessUser, QemuSpawnError,
+    child_process::{SpawnedQemuProcess, UnreapedProcess},
     sys, syscall_injection,
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct ForkExecRequest<'a> {
     pub(crate) identity: Option<QemuProcessUser>,
     /// Maximum number of threads of its user.
     pub(crate) threads: u64,
-    pub(crate) tracking: DirtyTrackingMode,
+    pub(crate) tracking: DirtyTrackingRequirement,
 }
 
 impl<'a> ForkExecRequest<'a> {
@@ -61,7 +61,7 @@ impl<'a> ForkExecRequest<'a> {
             tmp: None,
             identity: None,
             threads: THREAD_OVERHEAD.into(),
-            tracking: DirtyTrackingMode::Off,
+            tracking: DirtyTrackingRequirement::Off,
         }
     }
 }
@@ -70,7 +70,7 @@ impl<'a> ForkExecRequest<'a> {
 ///
 /// # Errors
 /// The step that failed; no process is left.
-pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, QemuSpawnError> {
+pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedQemuProcess, QemuSpawnError> {
     let ForkExecRequest { binary, descriptors, groups, cgroup, tmp, identity, threads, tracking, .. } = request;
     let name = request.name.to_owned();
     let failed = |step| QemuSpawnError::at_step(request.name, step);
@@ -82,8 +82,8 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, Qe
     let parent = rustix::process::getpid();
     let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
     let setup = PreExecSetup { oom_score, groups, cgroup, tmp, identity, threads, parent, progress: progress_theirs };
-    let required = tracking == DirtyTrackingMode::Required;
-    let tracking = if cfg!(target_arch = "x86_64") { tracking } else { DirtyTrackingMode::Off };
+    let required = tracking == DirtyTrackingRequirement::Required;
+    let tracking = if cfg!(target_arch = "x86_64") { tracking } else { DirtyTrackingRequirement::Off };
     sys::before_exec(&mut command, descriptors, move || setup.run(tracking));
 
     let started = command.spawn();
@@ -117,12 +117,14 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, Qe
     let process = UnreapedProcess::new(number, pidfd);
 
     let uffd = match (tracking, failed_step) {
-        (DirtyTrackingMode::Off, _) if cfg!(target_arch = "x86_64") => Err(DirtyTrackingUnavailable::NotRequested),
-        (DirtyTrackingMode::Off, _) => Err(DirtyTrackingUnavailable::Architecture),
-        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => {
+        (DirtyTrackingRequirement::Off, _) if cfg!(target_arch = "x86_64") => {
+            Err(DirtyTrackingUnavailable::NotRequested)
+        }
+        (DirtyTrackingRequirement::Off, _) => Err(DirtyTrackingUnavailable::Architecture),
+        (DirtyTrackingRequirement::Optional, Some((PreExecStep::Trace, _))) => {
             Err(DirtyTrackingUnavailable::Trace(Errno::EPERM))
         }
-        (DirtyTrackingMode::Optional | DirtyTrackingMode::Required, _) => {
+        (DirtyTrackingRequirement::Optional | DirtyTrackingRequirement::Required, _) => {
             syscall_injection::take_userfaultfd(Pid::from_raw(number), process.pidfd())
         }
     };
@@ -130,7 +132,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, Qe
         Err(source) if required || !source.left_it_running() && failed_step.is_none() => {
             Err(QemuSpawnError::Untracked { name, source })
         }
-        uffd => Ok(SpawnedProcess { name, process, stderr, sockets: None, uffd }),
+        uffd => Ok(SpawnedQemuProcess { name, process, stderr, sockets: None, uffd }),
     }
 }
 
@@ -209,7 +211,7 @@ struct PreExecSetup {
 
 impl PreExecSetup {
     /// Makes system calls only: see [`sys::before_exec`].
-    fn run(&self, tracking: DirtyTrackingMode) -> io::Result<()> {
+    fn run(&self, tracking: DirtyTrackingRequirement) -> io::Result<()> {
         self.check(PreExecStep::Session, rustix::process::setsid())?;
         if let Some(procs) = &self.cgroup {
             self.check(PreExecStep::Cgroup, rustix::io::write(procs, b"0"))?;
@@ -238,10 +240,12 @@ impl PreExecSetup {
         }
         self.check(PreExecStep::Privileges, rustix::thread::set_no_new_privs(true))?;
         match tracking {
-            DirtyTrackingMode::Off => Ok(()),
-            DirtyTrackingMode::Required => self.check(PreExecStep::Trace, syscall_injection::trace_me()),
+            DirtyTrackingRequirement::Off => Ok(()),
+            DirtyTrackingRequirement::Required => self.check(PreExecStep::Trace, syscall_injection::trace_me()),
             // The parent is told; the process starts without tracking.
-            DirtyTrackingMode::Optional => self.check(PreExecStep::Trace, syscall_injection::trace_me()).or(Ok(())),
+            DirtyTrackingRequirement::Optional => {
+                self.check(PreExecStep::Trace, syscall_injection::trace_me()).or(Ok(()))
+            }
         }
     }
 
@@ -286,7 +290,7 @@ mod tests {
     }
 
     /// Executes it on a thread that ends, then terminates it: by which signal does it end?
-    fn exit_signal(tracking: DirtyTrackingMode) -> Option<i32> {
+    fn exit_signal(tracking: DirtyTrackingRequirement) -> Option<i32> {
         let directory = tempfile::tempdir().unwrap();
         let program = sleep(directory.path());
         let (child, parent) = thread::spawn(move || {
@@ -311,7 +315,11 @@ mod tests {
         if !rustix::process::geteuid().is_root() {
             return eprintln!("skipped: only root can give a program capabilities");
         }
-        assert_eq!(exit_signal(DirtyTrackingMode::Required), Some(Signal::KILL.as_raw()));
-        assert_eq!(exit_signal(DirtyTrackingMode::Off), Some(Signal::TERM.as_raw()), "the control: it stays cleared");
+        assert_eq!(exit_signal(DirtyTrackingRequirement::Required), Some(Signal::KILL.as_raw()));
+        assert_eq!(
+            exit_signal(DirtyTrackingRequirement::Off),
+            Some(Signal::TERM.as_raw()),
+            "the control: it stays cleared"
+        );
     }
 }

@@ -116,7 +116,7 @@ impl GuestAgent {
         let reply = self.execute("guest-network-get-interfaces", || json!({}), REPLY_TIMEOUT).await?;
         let nics: Vec<GuestNetworkInterface> =
             serde_json::from_value(reply).map_err(|error| GuestAgentError::BadReply(error.to_string()))?;
-        Ok(nics.into_iter().flat_map(|nic| nic.addresses).filter_map(InterfaceAddress::routable).collect())
+        Ok(nics.into_iter().flat_map(|nic| nic.addresses).filter_map(GuestReportedIpAddress::routable).collect())
     }
 
     /// Writes out the guest's file systems and keeps it from writing to them until [`Self::thaw`]. Returns their number.
@@ -228,16 +228,16 @@ struct GuestAgentErrorReply {
 #[derive(Deserialize)]
 struct GuestNetworkInterface {
     #[serde(rename = "ip-addresses", default)]
-    addresses: Vec<InterfaceAddress>,
+    addresses: Vec<GuestReportedIpAddress>,
 }
 
 #[derive(Deserialize)]
-struct InterfaceAddress {
+struct GuestReportedIpAddress {
     #[serde(rename = "ip-address")]
     address: String,
 }
 
-impl InterfaceAddress {
+impl GuestReportedIpAddress {
     /// The address, unless only the guest itself can use it.
     fn routable(self) -> Option<IpAddr> {
         let address: IpAddr = self.address.parse().ok()?;

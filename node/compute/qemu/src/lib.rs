@@ -11,7 +11,6 @@
 //! This package must never depend on who may run a VM, nor on where its disks, NICs and memory come from: it gets
 //! descriptors.
 
-mod blocking;
 mod boot_files;
 mod capabilities;
 mod cdrom;
@@ -32,7 +31,7 @@ mod machine;
 mod machine_config;
 mod pci_devices;
 mod qmp;
-mod ram_blocks;
+mod ram_block_addresses;
 mod ram_section;
 mod secure_boot;
 mod smi_lock_workaround;
@@ -42,16 +41,16 @@ mod sys;
 mod syscall_injection;
 mod tpm;
 mod uefi;
+mod uncancellable_blocking;
 mod vcpu_stats;
 mod vcpu_throttle;
 mod video_memory;
 mod virtio_init_detection;
 mod vnc_connection;
 
-pub use blocking::in_place;
 pub use boot_files::BootSource;
 pub use capabilities::{MissingQemuCapability, QemuProbeError, known_virtio_options, missing_capabilities};
-pub use child_process::{ChildProcess, DirtyTrackingHandles, ExitStatus, QemuProcessExit, STDERR_TAIL_BYTES};
+pub use child_process::{ChildProcess, DirtyTrackingHandles, QemuExitStatus, QemuProcessExit, STDERR_TAIL_BYTES};
 pub use console::{CONSOLE_RING_BYTES, SerialConsole};
 pub use device_checkpoint::DeviceCheckpointError;
 pub use device_state::{DeviceStateLoadError, DeviceStateSaveError};
@@ -64,17 +63,19 @@ pub use machine::{
     QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuStartError, SetVcpuThrottleError, VcpuStatsError,
 };
 pub use machine_config::{
-    Accelerator, DirtyTrackingMode, FirmwareFd, MachineConfig, MachineConfigError, QemuLaunchPurpose, QemuProcessUser,
+    Accelerator, DirtyTrackingRequirement, MachineConfig, MachineConfigError, QemuLaunchPurpose, QemuProcessUser,
+    UefiFlashDevices,
 };
 pub use pci_devices::{CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions};
 pub use qmp::{PendingQmpReply, QmpClient, QmpError, QmpEvent, QmpMigrationError};
-pub use ram_blocks::RamBlockError;
+pub use ram_block_addresses::RamBlockError;
 pub use ram_section::with_video;
 pub use secure_boot::has_keys;
 pub use spawner::{QemuSpawnError, QemuSpawner};
 pub use syscall_injection::DirtyTrackingUnavailable;
-pub use tpm::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
-pub use uefi::{UefiError, UefiFirmware, is_variable_store};
+pub use tpm::{SWTPM, SwtpmProcess, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
+pub use uefi::{InstalledUefiFirmware, UefiError, is_variable_store};
+pub use uncancellable_blocking::in_place;
 pub use vcpu_stats::VcpuStats;
 pub use vcpu_throttle::{CgroupThrottleError, sweep as sweep_throttles};
 pub use video_memory::{VIDEO_BYTES, VideoMemory};

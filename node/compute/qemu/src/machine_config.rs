@@ -71,7 +71,7 @@ pub struct QemuProcessUser {
 
 /// Requirement for dirty tracking of the new process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DirtyTrackingMode {
+pub enum DirtyTrackingRequirement {
     /// Start it only if its writes can be tracked.
     Required,
     /// Start it anyway and report the reason; such a VM cannot be live-migrated.
@@ -87,7 +87,7 @@ pub enum DirtyTrackingMode {
 /// report it to the guest. So the server at the other end must answer almost at once. After loading a device state QEMU
 /// writes all of the variables when the machine first runs.
 #[derive(Debug)]
-pub struct FirmwareFd {
+pub struct UefiFlashDevices {
     /// The code; read only.
     pub code: OwnedFd,
     /// QEMU's end of the connection to an NBD server that has the variables and nothing else.
@@ -139,8 +139,8 @@ pub struct MachineConfig {
     /// QEMU's end of the guest agent channel; `None` omits the device. Must match across a migration.
     pub agent: Option<OwnedFd>,
     /// The firmware; `None`: QEMU's BIOS.
-    pub firmware: Option<FirmwareFd>,
-    /// QEMU's end of the connection to a [`crate::Tpm`], if any. Must match across a migration.
+    pub firmware: Option<UefiFlashDevices>,
+    /// QEMU's end of the connection to a [`crate::SwtpmProcess`], if any. Must match across a migration.
     pub tpm: Option<OwnedFd>,
     /// The RTC uses the host's local time, and under KVM Hyper-V enlightenments are on. Must match across a migration.
     pub windows: bool,
@@ -152,7 +152,7 @@ pub struct MachineConfig {
     /// The `cgroup.procs` file of the control group to join before anything of QEMU runs.
     pub cgroup: Option<PathBuf>,
     /// Requirement for dirty tracking.
-    pub tracking: DirtyTrackingMode,
+    pub tracking: DirtyTrackingRequirement,
 }
 
 /// The descriptors a new process inherits, by number.
@@ -336,7 +336,7 @@ impl MachineConfig {
             let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
             line.with("-device", format!("{}{boots}", pci_devices::disk(disk, self.ports, self.virtio).to_cli_arg()));
         }
-        if let Some(FirmwareFd { code, variables, .. }) = &self.firmware {
+        if let Some(UefiFlashDevices { code, variables, .. }) = &self.firmware {
             let path = format!("/proc/self/fd/{}", code.as_raw_fd());
             line.with("-blockdev", format!("driver=file,node-name=uefi-code,read-only=on,locking=off,filename={path}"));
             line.nbd("uefi-variables", variables, "");
@@ -447,7 +447,7 @@ mod tests {
             role,
             identity: None,
             cgroup: None,
-            tracking: DirtyTrackingMode::Off,
+            tracking: DirtyTrackingRequirement::Off,
         }
     }
 
@@ -507,7 +507,7 @@ mod tests {
         let mut launch = launch(Fresh);
         let plain = line(&launch).join(" ");
         assert!(!plain.contains("pflash"), "{plain}");
-        launch.firmware = Some(FirmwareFd { code: null(), variables: null(), secure: false });
+        launch.firmware = Some(UefiFlashDevices { code: null(), variables: null(), secure: false });
         let uefi = line(&launch).join(" ");
         for part in [
             ",pflash0=uefi-code,pflash1=uefi-variables -accel",

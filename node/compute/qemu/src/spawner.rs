@@ -24,9 +24,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Accelerator, ChildProcess, DirtyTrackingMode, DirtyTrackingUnavailable, MachineConfig, QemuProcessUser,
+    Accelerator, ChildProcess, DirtyTrackingRequirement, DirtyTrackingUnavailable, MachineConfig, QemuProcessUser,
     boot_files::BootFiles,
-    child_process::{QemuControlSockets, SpawnedProcess},
+    child_process::{QemuControlSockets, SpawnedQemuProcess},
     fork_exec::{ForkExecRequest, execute},
     machine_config::{InheritedFds, MachineConfigError},
 };
@@ -122,7 +122,7 @@ impl QemuSpawner {
         self.watch(self.submit(launch.name.clone(), move || start_helper(launch)).await?)
     }
 
-    fn watch(&self, spawned: SpawnedProcess) -> Result<ChildProcess, QemuSpawnError> {
+    fn watch(&self, spawned: SpawnedQemuProcess) -> Result<ChildProcess, QemuSpawnError> {
         let name = spawned.name.clone();
         ChildProcess::watch(spawned, &self.tasks).map_err(QemuSpawnError::at_step(&name, "watch the process"))
     }
@@ -173,7 +173,7 @@ impl QemuSpawner {
 }
 
 /// Starts one QEMU; runs on the spawner's thread.
-fn start(launch: MachineConfig) -> Result<SpawnedProcess, QemuSpawnError> {
+fn start(launch: MachineConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
     let name = launch.name.clone();
     let failed = |step| QemuSpawnError::at_step(&name, step);
     launch.check().map_err(|reason| QemuSpawnError::BadLaunch { name: name.clone(), reason })?;
@@ -210,11 +210,11 @@ fn start(launch: MachineConfig) -> Result<SpawnedProcess, QemuSpawnError> {
         tracking: launch.tracking,
         ..ForkExecRequest::new(&name, &launch.binary, "qemu", arguments)
     };
-    Ok(SpawnedProcess { sockets: Some(QemuControlSockets { qmp, save_qmp, serial }), ..execute(request)? })
+    Ok(SpawnedQemuProcess { sockets: Some(QemuControlSockets { qmp, save_qmp, serial }), ..execute(request)? })
 }
 
 /// Starts one helper; runs on the spawner's thread.
-fn start_helper(launch: HelperProcessConfig) -> Result<SpawnedProcess, QemuSpawnError> {
+fn start_helper(launch: HelperProcessConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
     let HelperProcessConfig { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
     execute(ForkExecRequest {
         descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
@@ -238,7 +238,7 @@ const TRIAL: &str = "trial";
 fn run_tracking_probe(binary: PathBuf, identity: Option<QemuProcessUser>) -> Result<(), QemuSpawnError> {
     let request = ForkExecRequest::new(TRIAL, &binary, "qemu", vec!["--version".into()]);
     // Dropping the result kills the process.
-    execute(ForkExecRequest { identity, tracking: DirtyTrackingMode::Required, ..request }).map(drop)
+    execute(ForkExecRequest { identity, tracking: DirtyTrackingRequirement::Required, ..request }).map(drop)
 }
 
 /// The group that may use KVM, if there is one: an unprivileged QEMU needs it.

@@ -7,7 +7,7 @@
 //!
 //! swtpm is idle between a response and the next request, so its file is read then, and the response waits until the
 //! caller has the new state. QEMU's device state includes the entire TPM, so a machine that loads one starts with an
-//! empty TPM. Dropping the [`Tpm`] kills the process.
+//! empty TPM. Dropping the [`SwtpmProcess`] kills the process.
 //!
 //! [ADR 0043]: ../../../../docs/adr/0043-a-tpm-behind-the-daemon.md
 
@@ -31,7 +31,7 @@ use tokio::{
 
 use self::state_file::SwtpmStateFile;
 use crate::{
-    ChildProcess, ExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner,
+    ChildProcess, QemuExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner,
     fd_passing::{self, pair},
     spawner::HelperProcessConfig,
 };
@@ -104,7 +104,7 @@ pub enum TpmStateSource {
 
 /// A running swtpm.
 #[derive(Debug)]
-pub struct Tpm {
+pub struct SwtpmProcess {
     child: ChildProcess,
     file: SwtpmStateFile,
     control: TpmChannel,
@@ -117,7 +117,7 @@ struct TpmChannel {
     swtpm: UnixStream,
 }
 
-impl Tpm {
+impl SwtpmProcess {
     /// Starts a swtpm, and returns QEMU's end of its control channel. It must be [served](Self::serve) before QEMU starts.
     ///
     /// # Errors
@@ -166,7 +166,7 @@ impl Tpm {
         let Err(error) = relay(&mut self.control, &mut self.file, busy, save).await else { return Ok(()) };
         let Ok(exit) = timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // On a clean shutdown QEMU stops swtpm first, then exits.
-        if exit.status == ExitStatus::Code(0)
+        if exit.status == QemuExitStatus::Code(0)
             && let Ok(Ok(0) | Err(_)) = timeout(EXIT_GRACE, self.control.qemu.read(&mut [0])).await
         {
             return Ok(());
@@ -254,10 +254,10 @@ async fn read_response(swtpm: &mut UnixStream) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    async fn start(spawner: &QemuSpawner, binary: PathBuf) -> Tpm {
+    async fn start(spawner: &QemuSpawner, binary: PathBuf) -> SwtpmProcess {
         let identity = Some(QemuProcessUser { uid: 65534, gid: 65534 });
         let launch = TpmLaunch { name: "test".into(), binary, state: Bytes::new(), identity, cgroup: None };
-        Tpm::start(spawner, launch).await.unwrap().0
+        SwtpmProcess::start(spawner, launch).await.unwrap().0
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! Read once, when the daemon starts, into a sealed memory file that every QEMU inherits. So the build that other nodes
 //! are told stays right if the package is upgraded under a running daemon. The variables of each VM are on a volume of
-//! their own ([`crate::FirmwareFd`]).
+//! their own ([`crate::UefiFlashDevices`]).
 
 use std::{
     fs::File,
@@ -36,7 +36,7 @@ const MAGIC: &[u8] = b"_FVH";
 
 /// A firmware that guests can boot from.
 #[derive(Debug)]
-pub struct UefiFirmware {
+pub struct InstalledUefiFirmware {
     code: OwnedFd,
     variables: Bytes,
     build_id: String,
@@ -54,7 +54,7 @@ pub enum UefiError {
     Invalid { path: PathBuf, why: &'static str },
 }
 
-impl UefiFirmware {
+impl InstalledUefiFirmware {
     /// Reads the firmware in a directory.
     ///
     /// # Errors
@@ -150,11 +150,11 @@ mod tests {
         variables
     }
 
-    fn host(code: &[u8], variables: &[u8]) -> (tempfile::TempDir, Result<UefiFirmware, UefiError>) {
+    fn host(code: &[u8], variables: &[u8]) -> (tempfile::TempDir, Result<InstalledUefiFirmware, UefiError>) {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join(CODE), code).unwrap();
         std::fs::write(directory.path().join(VARIABLES), variables).unwrap();
-        let read = UefiFirmware::read(directory.path());
+        let read = InstalledUefiFirmware::read(directory.path());
         (directory, read)
     }
 
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn invalid_firmware_is_reported() {
-        let nowhere = UefiFirmware::read(Path::new("/nonexistent")).unwrap_err().to_string();
+        let nowhere = InstalledUefiFirmware::read(Path::new("/nonexistent")).unwrap_err().to_string();
         assert!(nowhere.contains("/nonexistent/OVMF_CODE_4M.fd") && nowhere.contains("package ovmf"), "{nowhere}");
         for (code, variables, expected) in [
             (&[][..], &variables(4096)[..], "OVMF_CODE_4M.fd` is not UEFI firmware: it is empty"),

@@ -12,7 +12,7 @@ use std::{
 
 use pollux_cgroup::find_mount;
 
-use crate::blocking::in_place;
+use crate::uncancellable_blocking::in_place;
 
 /// Length of a period, in microseconds. At the strongest throttle a vCPU runs for one millisecond of it, the minimum
 /// that the kernel accepts.

@@ -6,7 +6,7 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
-use crate::{QmpClient, RamBlockError, ram_blocks, ram_section::VIDEO};
+use crate::{QmpClient, RamBlockError, ram_block_addresses, ram_section::VIDEO};
 
 /// Size of the video memory: enough for 1920 by 1080 pixels.
 pub const VIDEO_BYTES: u64 = 8 << 20;
@@ -20,7 +20,7 @@ pub struct VideoMemory {
 
 impl VideoMemory {
     pub(crate) async fn find(qmp: &QmpClient, pid: i32) -> Result<Self, RamBlockError> {
-        let (process, blocks) = ram_blocks::query(qmp, pid).await?;
+        let (process, blocks) = ram_block_addresses::query(qmp, pid).await?;
         let found = blocks.iter().find(|block| block.name.ends_with(VIDEO) && block.bytes as u64 == VIDEO_BYTES);
         let video = Self { process, address: found.ok_or(RamBlockError::NotListed)?.address };
         video.read(0, &mut [0])?;

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{QmpClient, console::output_hold::LockstepOutputHold, fd_passing, sys};
+use crate::{QmpClient, console::output_hold::LockstepConsoleOutputHold, fd_passing, sys};
 
 /// Time within which QEMU must take a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,13 +37,13 @@ pub struct LockstepScreenGate {
 struct ScreenOutputGateState {
     /// Number of pieces that were read.
     read: u64,
-    held: Option<LockstepOutputHold>,
+    held: Option<LockstepConsoleOutputHold>,
 }
 
 impl ScreenOutputGateState {
     /// Number of pieces that may be shown.
     fn visible_end(&self) -> u64 {
-        self.held.as_ref().map_or(self.read, LockstepOutputHold::visible_end)
+        self.held.as_ref().map_or(self.read, LockstepConsoleOutputHold::visible_end)
     }
 }
 
@@ -57,7 +57,7 @@ impl LockstepScreenGate {
 
     /// As [`SerialConsole::hold`](crate::SerialConsole::hold).
     pub fn hold(&self, number: u64) {
-        self.update(|gate| gate.held = Some(LockstepOutputHold::new(number, gate.visible_end())));
+        self.update(|gate| gate.held = Some(LockstepConsoleOutputHold::new(number, gate.visible_end())));
     }
 
     /// As [`SerialConsole::seal`](crate::SerialConsole::seal).

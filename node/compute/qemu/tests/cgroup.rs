@@ -7,33 +7,33 @@ use std::{
 };
 
 use crate::guest::*;
-use pollux_cgroup::{Cgroup, NodeCgroups};
+use pollux_cgroup::{VmCgroup, VmCgroupTree};
 use pollux_qemu::{MachineConfig, QemuProcessUser};
 
 /// A test's own node group, removed on drop.
 struct TestCgroups {
-    groups: NodeCgroups,
+    groups: VmCgroupTree,
     name: String,
 }
 
 impl TestCgroups {
     fn new(test: &str) -> Self {
         let name = format!("pollux-test-{test}-{}", std::process::id());
-        Self { groups: NodeCgroups::open(&name).expect("these tests need root and cgroup2"), name }
+        Self { groups: VmCgroupTree::open(&name).expect("these tests need root and cgroup2"), name }
     }
 }
 
 impl Drop for TestCgroups {
     fn drop(&mut self) {
         // Opening ends whatever is left.
-        if let Ok(groups) = NodeCgroups::open(&self.name) {
+        if let Ok(groups) = VmCgroupTree::open(&self.name) {
             groups.close();
         }
     }
 }
 
 /// Starts a daemonized process in the group, which survives the death of its parent.
-fn spawn_orphan(group: &Cgroup) -> i32 {
+fn spawn_orphan(group: &VmCgroup) -> i32 {
     let script = format!("(echo 0 > {} && exec setsid sleep 1000 > /dev/null 2>&1) & echo $!", group.procs().display());
     let command = Command::new("sh").args(["-c", &script]).stdin(Stdio::null()).output().unwrap();
     let process = String::from_utf8(command.stdout).unwrap().trim().parse().unwrap();
@@ -44,7 +44,7 @@ fn spawn_orphan(group: &Cgroup) -> i32 {
     process
 }
 
-fn in_group(group: &Cgroup, process: i32) -> bool {
+fn in_group(group: &VmCgroup, process: i32) -> bool {
     fs::read_to_string(group.procs()).unwrap().lines().any(|line| line == process.to_string())
 }
 
@@ -85,7 +85,7 @@ fn daemon_start_kills_leftover_processes() {
     let group = node.groups.create("vm-1", 1, 1 << 20).unwrap();
     let process = spawn_orphan(&group);
 
-    let next = NodeCgroups::open(&node.name).unwrap();
+    let next = VmCgroupTree::open(&node.name).unwrap();
 
     assert!(!is_alive(process));
     assert!(!group.procs().exists());

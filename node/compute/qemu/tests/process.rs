@@ -4,8 +4,8 @@ use std::{fs, process::Stdio, time::Duration};
 
 use crate::guest::*;
 use pollux_qemu::{
-    DirtyTrackingMode, ExitStatus, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuSpawnError,
-    QemuSpawner, QemuStartError,
+    DirtyTrackingRequirement, MachineConfig, QemuExitStatus, QemuMachine, QemuMachineEvent, QemuMachineStatus,
+    QemuSpawnError, QemuSpawner, QemuStartError,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -33,7 +33,7 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
 
     machine.kill();
     assert_eq!(machine.next_event().await, QemuMachineEvent::Exited(machine.child().exited().await));
-    assert_eq!(machine.child().exit().unwrap().status, ExitStatus::Signal(9));
+    assert_eq!(machine.child().exit().unwrap().status, QemuExitStatus::Signal(9));
     assert!(!exists(pid), "it is reaped");
     assert!(machine.cont().await.is_err());
 }
@@ -71,7 +71,7 @@ async fn quit_exits_and_reports_events() {
         }
         events.push(event);
     };
-    assert_eq!(exit.status, ExitStatus::Code(0));
+    assert_eq!(exit.status, QemuExitStatus::Code(0));
     assert!(events.contains(&QemuMachineEvent::Resumed), "{events:?}");
     let quit = QemuMachineEvent::GuestShutdown { guest: false, reason: "host-qmp-quit".to_owned() };
     assert!(events.contains(&quit), "{events:?}");
@@ -141,7 +141,7 @@ async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
         .await
         .expect("shutdown waits for what it killed, not longer");
     assert!(!exists(kept.child().pid()));
-    assert_eq!(kept.child().exit().unwrap().status, ExitStatus::Signal(9));
+    assert_eq!(kept.child().exit().unwrap().status, QemuExitStatus::Signal(9));
     let late = fixture.spawner.spawn(fixture.config(&memory, Sector, Fresh)).await;
     assert!(matches!(late, Err(QemuSpawnError::ShutDown { .. })));
 }
@@ -219,7 +219,7 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
     let unknown =
         QemuMachine::start(&fixture.spawner, MachineConfig { machine: "pc-q35-0.1".to_owned(), ..launch() }).await;
     let Err(QemuStartError::Exited { exit, .. }) = unknown else { panic!("{unknown:?}") };
-    assert_eq!(exit.status, ExitStatus::Code(1));
+    assert_eq!(exit.status, QemuExitStatus::Code(1));
     assert!(exit.stderr_tail.contains("machine"), "QEMU's own message: {exit}");
     assert_eq!(children(), Vec::<i32>::new(), "no process is left");
 }
@@ -236,9 +236,11 @@ async fn non_qemu_binary_fails_to_start() {
 #[tokio::test]
 async fn requested_tracking_can_be_taken_once() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    for (mode, expected) in
-        [(DirtyTrackingMode::Required, true), (DirtyTrackingMode::Optional, true), (DirtyTrackingMode::Off, false)]
-    {
+    for (mode, expected) in [
+        (DirtyTrackingRequirement::Required, true),
+        (DirtyTrackingRequirement::Optional, true),
+        (DirtyTrackingRequirement::Off, false),
+    ] {
         let launch = fixture.config(&memory, Sector, Fresh);
         let mut machine = fixture.launch(MachineConfig { tracking: mode, ..launch }).await;
         assert_eq!(machine.take_tracking().is_ok(), expected, "{mode:?}");

@@ -8,7 +8,7 @@ use std::{mem, ops::Range, sync::Arc};
 use parking_lot::{Mutex, RwLock};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::{GuestOperationError, GuestResult, PagedMemory};
+use super::{GuestResult, PagedMemory, ReplicatedGuestError};
 
 /// Maximum size of the staged pages of one epoch, in bytes. An owner sends less, and waits for the acknowledgement
 /// before the next epoch; of epochs that it merges it sends few pages.
@@ -76,7 +76,7 @@ impl EpochStagedMemory {
 
     fn unless_closed(&self, write: impl FnOnce(&dyn PagedMemory) -> GuestResult<()>) -> GuestResult<()> {
         let is_closed = self.is_closed.read();
-        if *is_closed { Err(GuestOperationError::new("the session has ended")) } else { write(&*self.memory) }
+        if *is_closed { Err(ReplicatedGuestError::new("the session has ended")) } else { write(&*self.memory) }
     }
 
     fn stage(&self, bytes: usize, change: impl FnOnce() -> StagedPageChange) -> GuestResult<bool> {
@@ -84,7 +84,7 @@ impl EpochStagedMemory {
         let Some(epoch) = staged.as_mut() else { return Ok(false) };
         epoch.bytes += bytes;
         if epoch.bytes > STAGED_BYTES_MAX {
-            return Err(GuestOperationError(format!("an epoch has more than {STAGED_BYTES_MAX} bytes of pages")));
+            return Err(ReplicatedGuestError(format!("an epoch has more than {STAGED_BYTES_MAX} bytes of pages")));
         }
         epoch.changes.push(change());
         Ok(true)

@@ -1,6 +1,6 @@
 //! The errors of replication. They become text only in an event for the VM's core, or in a message to the peer.
 
-use pollux_link::{PeerSessionOpenError, SessionStreamError};
+use pollux_link::{PeerLinkStreamError, PeerSessionOpenError};
 use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_wire::{
     codec::{WireDecodeError, WireEncodeError},
@@ -8,7 +8,7 @@ use pollux_wire::{
     rpc_error_codes::RemoteError,
 };
 
-use super::{GuestOperationError, epoch_staging::STAGED_BYTES_MAX, memory_verification::PagesOutOfRange};
+use super::{ReplicatedGuestError, epoch_staging::STAGED_BYTES_MAX, memory_verification::PagesOutOfRange};
 
 pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
@@ -18,9 +18,9 @@ pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 pub enum ReplicationError {
     // The local guest and runtime.
     #[error(transparent)]
-    Guest(#[from] GuestOperationError),
+    Guest(#[from] ReplicatedGuestError),
     #[error("the guest's memory cannot be tracked: {0}")]
-    Tracking(#[source] GuestOperationError),
+    Tracking(#[source] ReplicatedGuestError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
     #[error(transparent)]
@@ -32,7 +32,7 @@ pub enum ReplicationError {
     #[error(transparent)]
     Open(#[from] PeerSessionOpenError),
     #[error(transparent)]
-    Stream(#[from] SessionStreamError),
+    Stream(#[from] PeerLinkStreamError),
     #[error("connected twice")]
     AlreadyConnected,
     #[error("the target accepted no data for {} s", .ms / 1000)]
@@ -74,9 +74,9 @@ pub enum ReplicationError {
     #[error("the guest is not tracked")]
     NotTracked,
     #[error("dirty tracking failed: {0}")]
-    Scan(#[source] GuestOperationError),
+    Scan(#[source] ReplicatedGuestError),
     #[error("the device state could not be saved: {0}")]
-    Save(#[source] GuestOperationError),
+    Save(#[source] ReplicatedGuestError),
     #[error("the target is not connected")]
     TargetNotConnected,
     #[error("the target closed the connection")]
@@ -145,19 +145,19 @@ pub enum ReplicationError {
     #[error("an epoch's console output exceeds the buffer")]
     ConsoleOverflow,
     #[error("the device state of epoch {0} is invalid: {1}")]
-    InvalidState(u64, #[source] GuestOperationError),
+    InvalidState(u64, #[source] ReplicatedGuestError),
     #[error("its last device state is invalid: {0}")]
-    InvalidFinalState(#[source] GuestOperationError),
+    InvalidFinalState(#[source] ReplicatedGuestError),
     #[error("more than {STAGED_BYTES_MAX} bytes of pages arrived during its trial load")]
     TrialOverflow,
     #[error("the secondary could not load the guest: {0}")]
-    TrialFailed(#[source] GuestOperationError),
+    TrialFailed(#[source] ReplicatedGuestError),
 
     // Samples.
     #[error("the target cannot be reached: {0}")]
     TargetUnreachable(#[source] PeerSessionOpenError),
     #[error("the target does not accept pages: {0}")]
-    SampleRefused(#[source] SessionStreamError),
+    SampleRefused(#[source] PeerLinkStreamError),
     #[error("the target did not receive 16 MiB within {} s", .ms / 1000)]
     SampleTimeout { ms: u64 },
     #[error("the sample has more than {0} frames")]

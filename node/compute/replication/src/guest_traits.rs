@@ -17,12 +17,12 @@ use super::{
 /// An operation on a guest or a machine failed, for this reason.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
-pub struct GuestOperationError(pub String);
+pub struct ReplicatedGuestError(pub String);
 
 /// The result of an operation on a guest or a machine.
-pub type GuestResult<T> = Result<T, GuestOperationError>;
+pub type GuestResult<T> = Result<T, ReplicatedGuestError>;
 
-impl GuestOperationError {
+impl ReplicatedGuestError {
     /// An error with this message.
     pub fn new(message: impl Display) -> Self {
         Self(message.to_string())
@@ -34,8 +34,8 @@ impl GuestOperationError {
     }
 }
 
-fn epochs_unsupported() -> GuestOperationError {
-    GuestOperationError::new("this guest cannot be paused for an epoch")
+fn epochs_unsupported() -> ReplicatedGuestError {
+    ReplicatedGuestError::new("this guest cannot be paused for an epoch")
 }
 
 /// The role in the next pair of the node that receives a guest's final state.
@@ -307,10 +307,10 @@ impl PagedMemory for GuestMemory {
 
     fn write(&self, page: u64, content: &[u8]) -> GuestResult<()> {
         self.write_pages(page, content)
-            .map_err(|error| GuestOperationError(format!("guest memory: {}", error_chain(&error))))
+            .map_err(|error| ReplicatedGuestError(format!("guest memory: {}", error_chain(&error))))
     }
 
     fn zero(&self, pages: Range<u64>) -> GuestResult<()> {
-        self.zero_range(pages).map_err(|error| GuestOperationError(format!("guest memory: {}", error_chain(&error))))
+        self.zero_range(pages).map_err(|error| ReplicatedGuestError(format!("guest memory: {}", error_chain(&error))))
     }
 }

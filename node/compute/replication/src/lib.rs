@@ -27,11 +27,11 @@ mod lockstep_flow_control;
 pub mod lockstep_forecast;
 mod memory_verification;
 pub mod migration_forecast_sample;
+mod migration_sender;
 mod page_stream;
 mod primary;
-mod sink;
-mod source;
 mod source_streams;
+mod standby_receiver;
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,13 +46,13 @@ pub use bandwidth::BandwidthBudget;
 pub use epoch_stats::{EpochHistory, EpochSample, EpochStats};
 pub use error::ReplicationError;
 pub use guest_traits::{
-    ConsoleLog, GuestOperationError, GuestResult, NextPairRole, PagedMemory, ReplicableGuest, RetainedMemoryInfo,
+    ConsoleLog, GuestResult, NextPairRole, PagedMemory, ReplicableGuest, ReplicatedGuestError, RetainedMemoryInfo,
 };
 pub use memory_verification::{MemoryVerifyProgress, PagesOutOfRange};
-pub use primary::{LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairFinalEpoch};
-pub use sink::{ExpectedSourceSession, PreviousPairGuestCopy, ReplicationSink, STREAMS_MAX, refuse};
-pub use source::MigrationSource;
+pub use migration_sender::MigrationSource;
+pub use primary::{LockstepPrimary, PairChangePauseRequest, PairSuccessorSession, PreviousPairFinalEpoch};
 pub use source_streams::{ReplicationSourceParams, STREAMS};
+pub use standby_receiver::{ExpectedSourceSession, PreviousPairGuestCopy, ReplicationSink, STREAMS_MAX, refuse};
 
 /// The services of a node that replication uses.
 #[derive(Clone)]

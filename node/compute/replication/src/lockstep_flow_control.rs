@@ -82,12 +82,12 @@ impl LinkSpeedEstimate {
 
 /// Measures the share of time for which the link keeps a guest paused.
 #[derive(Debug, Default)]
-pub(crate) struct ThrottledTimeMeter {
+pub(crate) struct BackpressurePauseMeter {
     elapsed: Duration,
     paused: Duration,
 }
 
-impl ThrottledTimeMeter {
+impl BackpressurePauseMeter {
     /// Records a pause of `paused` within `passed`. At the end of each interval, returns its throttled percentage.
     pub(crate) fn add(&mut self, passed: Duration, paused: Duration) -> Option<u8> {
         self.elapsed += passed;
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn throttle_share_is_reported_per_interval() {
-        let (mut throttled, second) = (ThrottledTimeMeter::default(), Duration::from_secs(1));
+        let (mut throttled, second) = (BackpressurePauseMeter::default(), Duration::from_secs(1));
         for _ in 0..9 {
             assert_eq!(throttled.add(second, second), None);
         }

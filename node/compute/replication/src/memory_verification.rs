@@ -35,16 +35,16 @@ pub struct PagesOutOfRange {
 
 /// Verification state for one guest and its copy.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryVerifier(Mutex<MemoryVerifierState>);
+pub(crate) struct MemoryVerifier(Mutex<ReplicatedRamVerifyState>);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct MemoryVerifierState {
+struct ReplicatedRamVerifyState {
     progress: MemoryVerifyProgress,
     /// A slice has been sent and not answered yet.
     awaiting_reply: bool,
 }
 
-impl MemoryVerifierState {
+impl ReplicatedRamVerifyState {
     fn is_running(&self) -> bool {
         self.progress.pages < self.progress.total
     }
@@ -165,7 +165,7 @@ mod tests {
         }
         assert_eq!(found, [2_100]);
         let all = MemoryVerifyProgress { pages: 2_500, total: 2_500, differed: 1 };
-        assert_eq!(*verifier.0.lock(), MemoryVerifierState { progress: all, awaiting_reply: false });
+        assert_eq!(*verifier.0.lock(), ReplicatedRamVerifyState { progress: all, awaiting_reply: false });
         assert_eq!(verifier.begin(2_500), MemoryVerifyProgress { total: 2_500, ..Default::default() }, "it restarts");
         assert!(verifier.next_slice(&ours).is_some());
         assert!(verifier.next_slice(&ours).is_none(), "the first has no answer yet");

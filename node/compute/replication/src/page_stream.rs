@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_link::{PeerAddress, RecvStream, SendStream, SessionStreamError};
+use pollux_link::{PeerAddress, PeerLinkStreamError, RecvStream, SendStream};
 use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
 use pollux_vm::{events_and_effects::PrecopyRoundReport, migration_messages::ControlStreamHeader};
@@ -341,7 +341,7 @@ pub(crate) async fn receive(
         }
         let body = &mut buffer[..length];
         if length > 0 && !fill(&mut recv, body, &on_data).await? {
-            return Err(SessionStreamError::Ended.into());
+            return Err(PeerLinkStreamError::Ended.into());
         }
         let batch = page::decode(&header, body, memory.pages(), &mut scratch)?;
         take(&batch, fence, &mut sequence, &*memory)?;
@@ -385,7 +385,7 @@ pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], on_data: &imp
     let mut filled = 0;
     while filled < buffer.len() {
         let Some(chunk) = recv.read_chunk(buffer.len() - filled).await? else {
-            return if filled == 0 { Ok(false) } else { Err(SessionStreamError::Ended.into()) };
+            return if filled == 0 { Ok(false) } else { Err(PeerLinkStreamError::Ended.into()) };
         };
         buffer[filled..filled + chunk.len()].copy_from_slice(&chunk);
         filled += chunk.len();
@@ -434,7 +434,7 @@ mod tests {
         let (busy, idle) = (link(62_500), link(100));
         let sends = |after_ms| async move {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            Ok::<(), SessionStreamError>(())
+            Ok::<(), PeerLinkStreamError>(())
         };
         with_stall_timeout(&busy, sends(55_000)).await.expect("half a megabit per second of replicas");
         let stalled = with_stall_timeout(&idle, sends(55_000)).await;
@@ -456,7 +456,7 @@ mod tests {
             let slowly = async {
                 tokio::time::sleep(Duration::from_millis(STALL_TIMEOUT_MS - 1)).await;
                 taken.push(part);
-                Ok::<(), SessionStreamError>(())
+                Ok::<(), PeerLinkStreamError>(())
             };
             with_stall_timeout(&idle, slowly).await.unwrap();
         }

@@ -21,7 +21,7 @@ mod initial_copy_throttle;
 mod page_buffer;
 mod pair_change;
 mod resync;
-mod standby_rebuild;
+mod standby_device_change;
 
 use std::{
     sync::{
@@ -53,13 +53,13 @@ use initial_copy::LockstepInitialCopy;
 use pair_change::PairChangeState;
 
 pub use copy_to_successor::PairSuccessorSession;
-pub use pair_change::{PairChangeRequest, PreviousPairFinalEpoch};
+pub use pair_change::{PairChangePauseRequest, PreviousPairFinalEpoch};
 
 use super::{
     GuestResult, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, ReplicationSourceParams, Result,
     checkpoint_pacing::{CheckpointPacer, busiest_vcpu, interval_for_delay},
     control_stream::{receive_message, send_message},
-    lockstep_flow_control::ThrottledTimeMeter,
+    lockstep_flow_control::BackpressurePauseMeter,
     memory_verification::MemoryVerifier,
     page_stream::{self, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
     source_streams::ReplicationStreams,
@@ -355,7 +355,7 @@ impl PrimarySession {
 
     /// Makes the first copy, and holds the guest's output from then on.
     async fn begin(self: &Arc<Self>) -> Result<LockstepInitialCopy> {
-        let copied = self.unless_lost(self.copy(resync::ResyncVerification::Background)).await?;
+        let copied = self.unless_lost(self.copy(resync::RetainedPageCheckTiming::Background)).await?;
         tracing::info!(pair = %self.header.op, pages = self.copied_pages(), "initial copy sent; holding output");
         self.hold_output(0).await?;
         self.guest.begin_epochs(self.header.op, &copied.reader);
@@ -375,7 +375,7 @@ impl PrimarySession {
             None => self.begin().await?,
         };
         let mut delta = SecondaryBacklog::new(reader, pending);
-        let (mut pacer, mut meter) = (CheckpointPacer::default(), ThrottledTimeMeter::default());
+        let (mut pacer, mut meter) = (CheckpointPacer::default(), BackpressurePauseMeter::default());
         let mut then = Instant::now();
         let mut run = GuestRunSincePause {
             since: Instant::now(),

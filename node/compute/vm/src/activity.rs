@@ -4,7 +4,7 @@ use core::fmt;
 
 /// The current activity of a node for a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum VmActivity {
+pub enum VmRoleActivityKind {
     /// The VM has no resources on this node.
     #[default]
     Idle,
@@ -46,7 +46,7 @@ pub enum VmActivity {
     Ending,
 }
 
-impl VmActivity {
+impl VmRoleActivityKind {
     /// Its name in logs, where programs search for it in quotes.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -74,7 +74,7 @@ impl VmActivity {
     }
 }
 
-impl fmt::Display for VmActivity {
+impl fmt::Display for VmRoleActivityKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

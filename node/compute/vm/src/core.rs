@@ -4,18 +4,18 @@ use alloc::{string::String, vec, vec::Vec};
 use core::mem;
 
 use pollux_state::{
-    Command, Outcome, VmCommand,
+    ApplyOutcome, Command, VmCommand,
     failure_detector::DOWN_AFTER_MS,
     id::{Generation, OpId, Owner, VmId},
     limits::{LOST_AFTER_MS, PAIR_FENCE_MS},
     text_sanitizing::sanitize,
-    vm::{DesiredVmState, PendingTakeover, VmOwnershipPhase, VmStopCause},
+    vm::{DesiredVmState, TakeoverAwaitingLease, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
-    Millis, VmActivity,
+    Millis, VmRoleActivityKind,
     events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent},
-    replicated_state_view::{VmRecord, VmReplicatedState},
+    replicated_state_view::{VmRecordForActor, VmReplicatedState},
     role::{DestroyingMachineRole, IdleRole, RoleTransition, VmRole},
 };
 
@@ -257,7 +257,7 @@ impl VmCore {
     /// and does not run it yet.
     #[must_use]
     pub fn blocks_exit(&self) -> bool {
-        let failed_takeover = |record: &VmRecord| {
+        let failed_takeover = |record: &VmRecordForActor| {
             let took = record.takeover.filter(|taken| !taken.in_vain).map(|taken| taken.op);
             record.owned_by(self.me) && took.is_some() && took == self.failed_takeover
         };
@@ -274,14 +274,15 @@ impl VmCore {
     /// acknowledgements then release its frames, not the log.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        let protects = |record: &VmRecord| record.owned_by(self.me) && record.protecting_pair().is_some();
+        let protects = |record: &VmRecordForActor| record.owned_by(self.me) && record.protecting_pair().is_some();
         matches!(self.role, VmRole::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
     }
 
     /// True if the guest is here, paused, and its secondary has taken it over and may not run it yet.
     fn is_taken_over(&self) -> bool {
-        let taken =
-            |record: &VmRecord| record.takeover.is_some_and(|taken| taken.from == self.me) && !record.owned_by(self.me);
+        let taken = |record: &VmRecordForActor| {
+            record.takeover.is_some_and(|taken| taken.from == self.me) && !record.owned_by(self.me)
+        };
         matches!(self.role, VmRole::Keeping(_)) && self.view.vm.as_ref().is_some_and(taken)
     }
 
@@ -291,7 +292,7 @@ impl VmCore {
     pub fn needs_lease(&self) -> bool {
         // A `Leased` in flight may count for a protection that this node has not seen yet.
         let proposed = self.has_pending(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })));
-        let needs = |record: &VmRecord| record.owned_by(self.me) && (proposed || record.needs_lease());
+        let needs = |record: &VmRecordForActor| record.owned_by(self.me) && (proposed || record.needs_lease());
         let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_) | VmRole::Keeping(_));
         runs && self.view.vm.as_ref().is_some_and(needs)
     }
@@ -320,7 +321,7 @@ impl VmCore {
 
     /// Its current activity.
     #[must_use]
-    pub fn activity(&self) -> VmActivity {
+    pub fn activity(&self) -> VmRoleActivityKind {
         self.role.activity()
     }
 
@@ -401,11 +402,11 @@ impl VmCore {
             .take_if(|confirmation| !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record)));
     }
 
-    fn handle_outcome(&mut self, ticket: VmEffectTicket, index: u64, outcome: &Outcome) {
+    fn handle_outcome(&mut self, ticket: VmEffectTicket, index: u64, outcome: &ApplyOutcome) {
         let Some(at) = self.proposals.iter().position(|proposal| proposal.ticket == ticket) else { return };
         let proposal = self.proposals.remove(at);
         match outcome {
-            Outcome::Owned(generation) => {
+            ApplyOutcome::Owned(generation) => {
                 if index >= self.view.index
                     && let Some(record) = &mut self.view.vm
                     && record.apply_committed(self.me, *generation, &proposal.command)
@@ -422,16 +423,16 @@ impl VmCore {
                     }
                 }
             }
-            Outcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
-            Outcome::Done
-            | Outcome::Joined(_)
-            | Outcome::Incarnation(_)
-            | Outcome::Created(_)
-            | Outcome::Accepted(_)
-            | Outcome::PoolAdded(_)
-            | Outcome::VolumeCreated(_)
-            | Outcome::ReplicaAdded(_)
-            | Outcome::Set(_) => {}
+            ApplyOutcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
+            ApplyOutcome::Done
+            | ApplyOutcome::Joined(_)
+            | ApplyOutcome::Incarnation(_)
+            | ApplyOutcome::Created(_)
+            | ApplyOutcome::Accepted(_)
+            | ApplyOutcome::PoolAdded(_)
+            | ApplyOutcome::VolumeCreated(_)
+            | ApplyOutcome::ReplicaAdded(_)
+            | ApplyOutcome::Set(_) => {}
         }
     }
 
@@ -465,7 +466,7 @@ impl VmCore {
     /// secondary does not take over a guest that hangs there, too.
     fn report_hang(&mut self, fx: &mut Effects) {
         let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_));
-        let lasts = |record: &&VmRecord| {
+        let lasts = |record: &&VmRecordForActor| {
             record.owned_by(self.me) && record.desired != (DesiredVmState::Stopped { force: true })
         };
         let Some(record) = self.view.vm.as_ref().filter(lasts).filter(|_| self.hung && runs) else { return };
@@ -542,7 +543,7 @@ impl VmCore {
     }
 
     /// Proposes `Leased` unless the log already records that this node runs the VM only under a lease (safety rule 6).
-    pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecord, generation: Generation) {
+    pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecordForActor, generation: Generation) {
         if record.lacks_lease() {
             let (vm, expect, incarnation) = (self.vm, generation, self.me.incarnation);
             self.propose(fx, VmCommand::Leased { vm, expect, incarnation });
@@ -646,12 +647,12 @@ impl VmCore {
     }
 
     /// True if this incarnation's ownership directly follows that under which the guest was kept.
-    pub(crate) fn can_restore(&self, record: &VmRecord) -> bool {
+    pub(crate) fn can_restore(&self, record: &VmRecordForActor) -> bool {
         self.kept_guest.is_some_and(|kept| record.follows(kept))
     }
 
     /// The cause to record for a guest that has powered itself off.
-    pub(crate) fn power_off_cause(&self, record: &VmRecord) -> VmStopCause {
+    pub(crate) fn power_off_cause(&self, record: &VmRecordForActor) -> VmStopCause {
         match record.desired {
             DesiredVmState::Stopped { .. } => VmStopCause::Operator,
             // The daemon shut it down, and it should run again afterwards.
@@ -661,7 +662,7 @@ impl VmCore {
     }
 
     /// The VM's record, if this daemon owns it at `generation`.
-    pub(crate) fn owned(&self, generation: Generation) -> Option<&VmRecord> {
+    pub(crate) fn owned(&self, generation: Generation) -> Option<&VmRecordForActor> {
         self.view.vm.as_ref().filter(|record| record.owned_by(self.me) && record.generation == generation)
     }
 
@@ -672,12 +673,12 @@ impl VmCore {
 }
 
 impl QuorumViewConfirmation {
-    fn matches(&self, record: &VmRecord) -> bool {
+    fn matches(&self, record: &VmRecordForActor) -> bool {
         (self.generation, &self.phase) == (record.generation, &record.phase)
     }
 }
 
-impl VmRecord {
+impl VmRecordForActor {
     /// Applies the effect of the committed `command` of `me` before the local log has it. Returns `false` if the local
     /// log is newer and takes precedence: a retried proposal gets its original result, however late.
     fn apply_committed(&mut self, me: Owner, generation: Generation, command: &Command) -> bool {
@@ -756,7 +757,7 @@ impl VmRecord {
                 // The entry commits this node to a lease, whatever protection this older copy of the log knows.
                 (self.home, self.pair, self.leased) = (me.node, None, true);
                 // An older cluster records no takeover; the next view corrects this.
-                taken = Some(PendingTakeover { op: *op, from: *owner, in_vain: false });
+                taken = Some(TakeoverAwaitingLease { op: *op, from: *owner, in_vain: false });
                 VmOwnershipPhase::Running { owner: me }
             }
             _ => return false,

@@ -3,12 +3,12 @@
 use alloc::{string::String, vec::Vec};
 
 use pollux_state::{
-    Command, Outcome,
+    ApplyOutcome, Command,
     id::{Generation, NodeId, OpId, Owner},
     operation::MigrationReport,
 };
 
-use crate::{Millis, migration_messages::StandbyDevices, replicated_state_view::VmReplicatedState};
+use crate::{Millis, migration_messages::MigrationStandbyDevices, replicated_state_view::VmReplicatedState};
 
 /// Matches a request of the core with its result. Unique within one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,7 +27,7 @@ pub enum VmEvent {
         /// Its position in the log.
         index: u64,
         /// The outcome.
-        outcome: Outcome,
+        outcome: ApplyOutcome,
     },
     /// A linearizable read that began after [`VmEffect::Confirm`] has ended, and every [`VmEvent::ViewUpdated`] up to it was
     /// delivered.
@@ -119,7 +119,7 @@ pub enum VmEvent {
     HandOverFailed(String),
 
     /// Secondary: the owner asks for a standby with other devices.
-    RebuildRequested(StandbyDevices),
+    RebuildRequested(MigrationStandbyDevices),
     /// After [`VmEffect::Unpair`]: held output was released, or waits for a later secondary.
     Unpaired,
     /// After [`VmEffect::Pair`]: the secondary has a complete epoch, and later output is held. After [`VmEffect::ContinuePair`]: output is
@@ -380,7 +380,7 @@ pub enum VmEffect {
     },
     /// Secondary: replace the standby with one that has the same memory and these devices. Reply: `MachineReady` or
     /// `MachineFailed`.
-    RebuildStandby(StandbyDevices),
+    RebuildStandby(MigrationStandbyDevices),
     /// Former primary outside the new pair, guest paused: notify the other nodes that nothing has failed.
     LeavePair,
     /// Secondary of a new pair: keep the copy, and admit the owner's connection instead of the last one.

@@ -36,7 +36,7 @@ pub mod replicated_state_view;
 mod role;
 
 pub use self::core::{GuestPreservationStatus, PreviousDaemonLeftovers, VmCore, VmTimeouts};
-pub use activity::VmActivity;
+pub use activity::VmRoleActivityKind;
 pub use events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent};
 pub use replicated_state_view::VmReplicatedState;
 

@@ -149,12 +149,12 @@ pub enum MessageToTarget {
     },
     /// Lockstep: the secondary needs a standby with different devices. Epochs continue meanwhile. Reply:
     /// [`MessageToSource::Refitted`].
-    Refit(StandbyDevices),
+    Refit(MigrationStandbyDevices),
 }
 
 /// The devices of a standby.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandbyDevices {
+pub struct MigrationStandbyDevices {
     /// The log index whose device list applies.
     pub index: u64,
     /// A device to omit because the guest has released it.

@@ -5,7 +5,7 @@ use pollux_state::{
     feature_level::{FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, OperationKind},
-    vm::{DesiredVmState, LockstepPair, PairReplacementNode, PendingTakeover, Protection, Vm, VmOwnershipPhase},
+    vm::{DesiredVmState, LockstepPair, PairReplacementNode, Protection, TakeoverAwaitingLease, Vm, VmOwnershipPhase},
 };
 
 /// The newest known state of one VM.
@@ -14,12 +14,12 @@ pub struct VmReplicatedState {
     /// The position in the log.
     pub index: u64,
     /// The VM; `None` if unknown or deleted.
-    pub vm: Option<VmRecord>,
+    pub vm: Option<VmRecordForActor>,
 }
 
 /// The parts of a VM's record that decide what its nodes do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VmRecord {
+pub struct VmRecordForActor {
     /// The fencing token.
     pub generation: Generation,
     /// The phase of the VM.
@@ -57,7 +57,7 @@ pub struct VmRecord {
     /// True if it is to start, and VMs of higher priority on the same node have yet to.
     pub yields_to_priority: bool,
     /// The takeover that is not over yet: its previous owner keeps its copy.
-    pub takeover: Option<PendingTakeover>,
+    pub takeover: Option<TakeoverAwaitingLease>,
     /// True if the secondary may end a pair that protects, because it has lost its copy.
     pub may_resign: bool,
     /// The newest incarnation of the daemon of its owner's node.
@@ -78,7 +78,7 @@ impl VmReplicatedState {
                 OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
             });
             let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
-            VmRecord {
+            VmRecordForActor {
                 generation: vm.generation,
                 phase: vm.phase.clone(),
                 desired: vm.effective_desired(),
@@ -125,7 +125,7 @@ fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
     starts(vm) && state.vms.values().any(|other| comes_first(other) && ready(other))
 }
 
-impl VmRecord {
+impl VmRecordForActor {
     /// True if its owner may run it only while it has a lease from the leader.
     #[must_use]
     pub fn needs_lease(&self) -> bool {
@@ -173,7 +173,7 @@ impl VmRecord {
 
     /// The takeover by which the VM left `node`, as long as the copy there may be needed.
     #[must_use]
-    pub fn takeover_from(&self, node: NodeId) -> Option<PendingTakeover> {
+    pub fn takeover_from(&self, node: NodeId) -> Option<TakeoverAwaitingLease> {
         let elsewhere = self.phase.owner().is_some_and(|owner| owner.node != node);
         self.takeover.filter(|takeover| elsewhere && takeover.from.node == node)
     }

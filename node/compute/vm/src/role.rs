@@ -3,6 +3,7 @@
 //! A role handles its events and then steps: it compares itself with the view, and stays or changes. Late events for an
 //! earlier role (such as `RoundDelivered`) are dropped here.
 
+mod committing_stop;
 mod idle;
 mod kept_guest;
 mod lockstep_primary;
@@ -10,22 +11,21 @@ mod migration_source;
 mod migration_target;
 mod pair_change;
 mod promotion_to_primary;
-mod releasing;
 mod running;
 mod secondary;
 mod starting;
 
+pub(crate) use committing_stop::ReleasingRole;
 pub(crate) use idle::IdleRole;
 pub(crate) use kept_guest::GuestPreservationRole;
 pub(crate) use migration_source::MigrationSourceRole;
 pub(crate) use migration_target::MigrationTargetRole;
 pub(crate) use promotion_to_primary::PromotedSuccessorRole;
-pub(crate) use releasing::ReleasingRole;
 pub(crate) use running::RunningRole;
 pub(crate) use secondary::SecondaryRole;
 pub(crate) use starting::StartingRole;
 
-use crate::{Effects, Millis, VmActivity, VmCore, VmEvent};
+use crate::{Effects, Millis, VmCore, VmEvent, VmRoleActivityKind};
 
 /// The role of a node in a VM.
 #[derive(Debug)]
@@ -66,18 +66,18 @@ pub(crate) enum RoleTransition {
 }
 
 impl VmRole {
-    pub(crate) fn activity(&self) -> VmActivity {
+    pub(crate) fn activity(&self) -> VmRoleActivityKind {
         match self {
-            Self::Idle(_) => VmActivity::Idle,
-            Self::Starting(_) => VmActivity::Starting,
+            Self::Idle(_) => VmRoleActivityKind::Idle,
+            Self::Starting(_) => VmRoleActivityKind::Starting,
             Self::Running(running) => running.activity(),
             Self::Source(source) => source.activity(),
             Self::Sink(sink) => sink.activity(),
             Self::Secondary(secondary) => secondary.activity(),
-            Self::Successor(_) => VmActivity::Resuming,
-            Self::Keeping(_) => VmActivity::WaitingForDaemon,
-            Self::Releasing(_) => VmActivity::Stopping,
-            Self::Discarding(_) => VmActivity::Ending,
+            Self::Successor(_) => VmRoleActivityKind::Resuming,
+            Self::Keeping(_) => VmRoleActivityKind::WaitingForDaemon,
+            Self::Releasing(_) => VmRoleActivityKind::Stopping,
+            Self::Discarding(_) => VmRoleActivityKind::Ending,
         }
     }
 

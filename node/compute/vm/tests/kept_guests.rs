@@ -33,7 +33,10 @@ fn guest_that_cannot_be_kept_resumes() {
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");
     rig.send(VmEvent::Resumed);
-    assert_eq!((rig.core.activity(), rig.core.keep_status()), (VmActivity::Running, GuestPreservationStatus::Refused));
+    assert_eq!(
+        (rig.core.activity(), rig.core.keep_status()),
+        (VmRoleActivityKind::Running, GuestPreservationStatus::Refused)
+    );
 }
 
 #[test]
@@ -105,7 +108,7 @@ fn restored_guest_waits_for_disks_until_timeout() {
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     let failure = || VmEvent::NotResumed("no replica can be reached".into());
     assert!(rig.send(failure()).is_empty(), "it is the only copy");
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Resuming, None));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Resuming, None));
     let fx = rig.wait(LIMITS.restart_ms);
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");

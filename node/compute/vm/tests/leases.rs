@@ -66,7 +66,7 @@ fn guest_without_lease_pauses_until_confirmed() {
     let (mut rig, fx) = newly_protected();
     rig.reply(&fx, owned(5));
     assert_contains(&rig.send(VmEvent::FenceExpired), &VmEffect::Pause);
-    assert_eq!(rig.core.activity(), VmActivity::WaitingForLease);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::WaitingForLease);
     rig.send(VmEvent::Paused);
     assert_eq!(rig.core.gate(), None);
     assert!(rig.wait(60_000).iter().all(|effect| !matches!(effect, VmEffect::Resume { .. })), "no timer resumes it");
@@ -74,7 +74,7 @@ fn guest_without_lease_pauses_until_confirmed() {
     let fx = rig.send(VmEvent::LeaderLost);
     assert_contains(&rig.confirm(&fx, 3), &VmEffect::Resume { generation: Generation(5) });
     let fx = rig.send(VmEvent::Resumed);
-    assert_eq!((rig.core.activity(), fx), (VmActivity::Running, vec![VmEffect::Announce]));
+    assert_eq!((rig.core.activity(), fx), (VmRoleActivityKind::Running, vec![VmEffect::Announce]));
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn start_claims_launches_then_resumes() {
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 
     assert!(rig.send(VmEvent::Resumed).is_empty());
-    assert_eq!(rig.core.activity(), VmActivity::Running);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
 }
 
 #[test]

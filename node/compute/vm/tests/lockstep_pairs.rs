@@ -40,7 +40,7 @@ fn failed_copy_does_not_affect_the_guest() {
     let fx = rig.send(VmEvent::PeerRefused("the standby does not start".into()));
     assert!(ends_pair(&fx));
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Unpair { generation: Generation(5) }]);
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(5))));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(5))));
 }
 
 #[test]
@@ -278,5 +278,5 @@ fn a_guest_that_hangs_is_not_handed_to_its_secondary() {
     assert!(matches!(fx[..], [VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. }]), "{fx:?}");
     let fx = rig.reply(&fx, owned(6));
     assert!(!fx.iter().any(|effect| matches!(effect, VmEffect::HandOff { .. })), "{fx:?}");
-    assert_eq!(rig.core.activity(), VmActivity::Stopping);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::Stopping);
 }

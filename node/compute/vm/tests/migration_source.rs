@@ -50,7 +50,7 @@ fn handing_over() -> VmCoreTestRig {
 fn handed_over() -> VmCoreTestRig {
     let mut rig = handing_over();
     assert!(rig.send(VmEvent::HandedOver).is_empty());
-    assert_eq!(rig.core.activity(), VmActivity::HandedOver);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::HandedOver);
     rig
 }
 
@@ -86,7 +86,7 @@ fn committed_abort_resumes_the_guest() {
     let fx = rig.wait(LIMITS.switchover_ms);
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Resume { generation: Generation(5) }]);
     assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
-    assert_eq!(rig.core.activity(), VmActivity::Running);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn an_abort_that_came_too_late_leaves_the_guest_paused() {
     let fx = rig.wait(LIMITS.switchover_ms);
     assert!(rig.reply(&fx, too_late()).is_empty());
     assert!(!resumes(&rig.commit(6, arriving_there())));
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::HandedOver, None));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::HandedOver, None));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn before_the_pause_an_abort_costs_the_guest_nothing() {
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 
     assert!(rig.reply(&fx, owned(5)).is_empty(), "it never stopped");
-    assert_eq!(rig.core.activity(), VmActivity::Running);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn dead_guest_is_released_despite_a_new_migration() {
     let mut rig = handing_over();
     rig.send(qemu_killed());
     rig.commit(6, arriving_there());
-    assert_eq!(rig.core.activity(), VmActivity::HandingOver, "the handover's result is pending");
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::HandingOver, "the handover's result is pending");
 
     let fx = rig.commit(7, migrating_out(NEXT_OP));
     assert_releases(&fx, &VmStopCause::QemuEnded("signal 9".into()));

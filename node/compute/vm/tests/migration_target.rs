@@ -60,7 +60,7 @@ fn target_records_resumes_announces_and_reports_in_order() {
     assert!(matches!(proposed(&fx), Some(VmCommand::Arrived { op: OP, expect: Generation(6), .. })), "{fx:?}");
 
     assert!(rig.reply(&fx, owned(6)).is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn late_arrival_result_does_not_undo_next_migration() {
 
     let fx = rig.reply(&arrival, owned(6));
     assert!(!resumes(&fx), "its target may have won: {fx:?}");
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::HandedOver, None));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::HandedOver, None));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use pollux_state::{
     ClusterState, Proposal,
     feature_level::LEVEL,
     id::ClusterId,
-    node::HostInfo,
+    node::HostCapabilities,
     vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec},
 };
 
@@ -20,7 +20,7 @@ struct SingleNodeClusterLog {
 }
 
 impl SingleNodeClusterLog {
-    fn accept(&mut self, command: Command) -> Outcome {
+    fn accept(&mut self, command: Command) -> ApplyOutcome {
         self.index += 1;
         let proposal = Proposal { user: None, id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
         self.state.apply(self.index, &proposal).outcome.into_result().expect("it is accepted")
@@ -35,7 +35,7 @@ impl SingleNodeClusterLog {
 
     /// The node's daemon starts.
     fn start(&mut self, after: Incarnation) {
-        let facts = HostInfo::default().with_level(LEVEL);
+        let facts = HostCapabilities::default().with_level(LEVEL);
         self.accept(Command::StartIncarnation { after, address: ([10, 0, 0, 1], 7700).into(), facts });
     }
 
@@ -62,7 +62,7 @@ impl SingleNodeClusterLog {
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
-        let Outcome::Created(vm) = created else { panic!("{created:?}") };
+        let ApplyOutcome::Created(vm) = created else { panic!("{created:?}") };
         vm
     }
 

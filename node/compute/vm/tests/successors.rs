@@ -2,7 +2,7 @@
 
 use crate::rig::{lockstep::*, *};
 use pollux_state::vm::{PairReplacementNode, PairRole};
-use pollux_vm::migration_messages::StandbyDevices;
+use pollux_vm::migration_messages::MigrationStandbyDevices;
 
 const MIGRATION: OpId = OpId([8; 16]);
 const NEXT: OpId = OpId([7; 16]);
@@ -46,7 +46,7 @@ fn guest_paused_for_new_pair_resumes_only_after_commit() {
 
     rig.record.successor = None;
     assert!(rig.publish().contains(&VmEffect::CancelSuccession));
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
 }
 
 /// A third node has a complete copy, and a read is checking for a quorum.
@@ -89,7 +89,7 @@ fn demoted_primary_takes_over_if_nobody_connects() {
     let fx = rig.commit(7, running(OTHER));
     let demote = VmEffect::Demote { op: NEXT, from: OTHER, generation: Generation(7) };
     assert!(fx.ends_with(&[VmEffect::CloseGate, demote]));
-    assert_eq!(rig.core.activity(), VmActivity::Secondary);
+    assert_eq!(rig.core.activity(), VmRoleActivityKind::Secondary);
 
     assert!(rig.wait(LIMITS.pair_connect_ms).is_empty(), "it has no standby yet");
     assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::CloseCopy, VmEffect::Load]);
@@ -135,7 +135,7 @@ fn successor_without_secondary_ends_pair_and_retries_resume() {
     assert!(rig.send(VmEvent::PairCopied).is_empty() && rig.send(VmEvent::Loaded).is_empty());
     assert!(rig.reply(&pending, owned(8)).contains(&VmEffect::Resume { generation: Generation(8) }));
     let fx = rig.send(VmEvent::NotResumed("its volume does not answer".into()));
-    assert!(!fx.contains(&VmEffect::Discard) && rig.core.activity() == VmActivity::Resuming, "{fx:?}");
+    assert!(!fx.contains(&VmEffect::Discard) && rig.core.activity() == VmRoleActivityKind::Resuming, "{fx:?}");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn successor_without_copy_waits_for_takeover() {
 
 #[test]
 fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
-    let (mut rig, devices) = (secondary_with_copy(), StandbyDevices { index: 90, without: None });
+    let (mut rig, devices) = (secondary_with_copy(), MigrationStandbyDevices { index: 90, without: None });
     rig.wait(10 * LIMITS.connect_ms);
     assert_eq!(rig.send(VmEvent::RebuildRequested(devices.clone())), [VmEffect::RebuildStandby(devices)]);
     assert!(rig.send(owner_lost(&rig)).is_empty() && rig.wait(LIMITS.pair_fence_ms).is_empty(), "its copy stays");
@@ -163,5 +163,5 @@ fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
 fn a_standby_that_is_being_loaded_is_not_replaced() {
     let mut rig = secondary_with_copy();
     assert_eq!(rig.send(owner_lost(&rig)), [VmEffect::CloseCopy, VmEffect::Load]);
-    assert!(rig.send(VmEvent::RebuildRequested(StandbyDevices { index: 90, without: None })).is_empty());
+    assert!(rig.send(VmEvent::RebuildRequested(MigrationStandbyDevices { index: 90, without: None })).is_empty());
 }

@@ -5,7 +5,7 @@ use crate::rig::{lockstep::*, *};
 /// Commits that `OTHER` took over the VM that this node owned at generation 6.
 fn taken_from_here(rig: &mut VmCoreTestRig, failed: bool) -> Effects {
     (rig.record.pair, rig.record.home) = (None, OTHER.node);
-    rig.record.takeover = Some(PendingTakeover { op: OP, from: ME, in_vain: failed });
+    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: ME, in_vain: failed });
     rig.commit(7, running(OTHER))
 }
 
@@ -42,7 +42,7 @@ fn former_primary_resumes_after_failed_takeover() {
     let mut rig = protected();
     taken_from_here(&mut rig, false);
     rig.send(VmEvent::Paused);
-    rig.record.takeover = rig.record.takeover.map(|taken| PendingTakeover { in_vain: true, ..taken });
+    rig.record.takeover = rig.record.takeover.map(|taken| TakeoverAwaitingLease { in_vain: true, ..taken });
     assert_eq!(rig.publish(), [VmEffect::Keep { generation: Generation(6) }], "its machine was fenced permanently");
     assert_eq!(rig.send(VmEvent::Kept), [VmEffect::Discard]);
     let pending = rig.send(VmEvent::Discarded);
@@ -76,12 +76,12 @@ fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
 fn restarted_primary_resumes_only_after_failed_takeover() {
     let mut rig = VmCoreTestRig::with_kept_guest(6);
     (rig.record.home, rig.record.takeover) =
-        (OTHER.node, Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: false }));
+        (OTHER.node, Some(TakeoverAwaitingLease { op: OP, from: ME_BEFORE, in_vain: false }));
     assert!(rig.commit(7, running(OTHER)).is_empty() && rig.wait(3_600_000).is_empty());
     assert_eq!(rig.record.kept_generation(Generation(6), ME.node), Some(Generation(6)), "it keeps its generation");
     assert_eq!(rig.record.kept_generation(Generation(5), ME.node), None);
 
-    rig.record.takeover = Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: true });
+    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: ME_BEFORE, in_vain: true });
     let pending = rig.publish();
     assert!(proposes_continue(&pending), "{pending:?}");
     assert_eq!(rig.reply(&pending, owned(8)), [VmEffect::RestoreKept { generation: Generation(8) }]);
@@ -176,7 +176,7 @@ fn takeover_committed_after_qemu_exit_hands_back() {
 fn restarted_secondary_hands_back_only_if_guest_never_ran() {
     let next = |failed_takeover| {
         let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers { failed_takeover, ..Default::default() });
-        rig.record.takeover = Some(PendingTakeover { op: OP, from: OTHER, in_vain: false });
+        rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: OTHER, in_vain: false });
         let fx = rig.commit(7, running(ME_BEFORE));
         (rig, fx)
     };

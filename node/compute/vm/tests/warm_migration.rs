@@ -17,7 +17,7 @@ fn pausing() -> VmCoreTestRig {
 fn sending() -> VmCoreTestRig {
     let mut rig = pausing();
     assert_eq!(rig.send(VmEvent::Paused), [VmEffect::SendRound { round: 1 }]);
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Suspended, None));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Suspended, None));
     rig
 }
 

@@ -7,10 +7,11 @@ use std::{
 
 use futures::future::BoxFuture;
 use pollux_api::{
-    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailOverVm,
-    LockstepPreflight, MigrateVm, NodeView, OperationView, Preflight, PreflightView, Problem, ProtectVm,
-    RECENT_EVENTS_MAX, ReleaseVm, RemoveNode, RemovedView, Runtime, StartVm, StopVm, TakeBack, TokenRequest, TokenView,
-    VmLog, VmView, VolumeView, WhyView, console::ConsoleStartPosition,
+    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailoverDrillRequest,
+    JoinTokenRequest, JoinTokenView, LockstepPreflight, MigrateVm, NodeView, OperationView, PlacementExplanationView,
+    Preflight, PreflightView, Problem, RECENT_EVENTS_MAX, ReleaseLostVmRequest, RemoveNode, RemovedView,
+    SetVmProtectionRequest, StartVm, StopVm, TakeBack, VmRunStateView, VmSerialConsoleLog, VmView, VolumeView,
+    console::ConsoleStartPosition,
 };
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_http::{ApiBackend, Cluster, console::Duplex};
@@ -48,7 +49,7 @@ impl DaemonApiService {
     async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
         match vm.phase.owner() {
             Some(owner) => rpc_client::query(&self.0, owner.node, ask::Doing(vm.id)).await.unwrap_or_default(),
-            None => VmRuntimeStatus { runtime: Some(Runtime::None), ..VmRuntimeStatus::default() },
+            None => VmRuntimeStatus { runtime: Some(VmRunStateView::None), ..VmRuntimeStatus::default() },
         }
     }
 
@@ -157,7 +158,7 @@ impl ApiBackend for DaemonApiService {
         Box::pin(async move { self.delete_unused(name, request).await })
     }
 
-    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>> {
+    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmSerialConsoleLog, ApiError>> {
         Box::pin(async move {
             let state = self.applied();
             let vm = find_vm(&state, name)?;
@@ -168,7 +169,7 @@ impl ApiBackend for DaemonApiService {
                     .node(state.node_name(node))
                     .todo(format!("for the remedy see `pollux vm why {name}`"))
             })?;
-            Ok(VmLog { next: log.end(), bytes: log.bytes })
+            Ok(VmSerialConsoleLog { next: log.end(), bytes: log.bytes })
         })
     }
 
@@ -191,7 +192,7 @@ impl ApiBackend for DaemonApiService {
         &'a self,
         id: &'a str,
         content: futures::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> BoxFuture<'a, Result<pollux_api::UploadView, ApiError>> {
+    ) -> BoxFuture<'a, Result<pollux_api::UploadedFileView, ApiError>> {
         Box::pin(async move { self.0.uploads.fill(id, content).await })
     }
 
@@ -259,7 +260,7 @@ impl Cluster for DaemonApiService {
         })
     }
 
-    async fn create_token(&self, request: TokenRequest) -> Result<TokenView, ApiError> {
+    async fn create_token(&self, request: JoinTokenRequest) -> Result<JoinTokenView, ApiError> {
         pollux_state::validation::check_name("node", &request.node).map_err(|refusal| refusal_error(&refusal))?;
         // A freshly bootstrapped cluster may still be initializing.
         if !self.wait_initialized(PROPOSE_MS_MAX).await {
@@ -290,9 +291,9 @@ impl Cluster for DaemonApiService {
         let token = JoinToken::create(cluster, ca, &request.node, addresses, expires)
             .map_err(|error| ApiError::invalid(error.to_string()))?;
         let (secret_hash, expires) = (token.secret_hash(), token.expires_unix_s.saturating_mul(1000));
-        let TokenRequest { node, witness, .. } = request;
+        let JoinTokenRequest { node, witness, .. } = request;
         self.propose(Command::AddToken { secret_hash, node_name: node.clone(), expires, witness }).await?;
-        Ok(TokenView { token: token.to_string(), node, expires, witness })
+        Ok(JoinTokenView { token: token.to_string(), node, expires, witness })
     }
 
     async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
@@ -421,7 +422,7 @@ impl Cluster for DaemonApiService {
         Ok(PreflightView { vm: vm.spec.name.clone(), from: owner.map(|node| builder.node_name(node)), targets })
     }
 
-    async fn why_vm(&self, name: &str) -> Result<WhyView, ApiError> {
+    async fn why_vm(&self, name: &str) -> Result<PlacementExplanationView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
         let vm = find_vm(&state, name)?;
         let (nodes, held) = explain_placement::candidates(self.checker(&state, &health), vm).await;
@@ -451,7 +452,15 @@ impl Cluster for DaemonApiService {
             let output = rpc_client::console_log(&self.0, owner.node, vm.id, 0).await;
             troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
         }
-        Ok(WhyView { vm: self.vm_view(&state, vm).await, because, last_move, held, nodes, troubles, lately })
+        Ok(PlacementExplanationView {
+            vm: self.vm_view(&state, vm).await,
+            because,
+            last_move,
+            held,
+            nodes,
+            troubles,
+            lately,
+        })
     }
 
     async fn take_back_vm(&self, name: &str, request: TakeBack) -> Result<VmView, ApiError> {
@@ -461,13 +470,13 @@ impl Cluster for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn protect_vm(&self, name: &str, request: ProtectVm) -> Result<VmView, ApiError> {
+    async fn protect_vm(&self, name: &str, request: SetVmProtectionRequest) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?.id;
         let second_node = request.second_node.as_deref().map(|name| find_host(&state, name).map(|node| node.id));
         let second_node = second_node.transpose()?;
         let protection = spec_conversions::protection_from_api(request.protection);
-        let ProtectVm { max_latency_ms, max_held_back_percent, .. } = request;
+        let SetVmProtectionRequest { max_latency_ms, max_held_back_percent, .. } = request;
         let terms = LockstepPolicy { max_latency_ms, max_held_back_percent, second_node };
         self.propose(VmCommand::Protect { vm, protection, terms }.into()).await?;
         if protection != Protection::Lockstep {
@@ -480,7 +489,7 @@ impl Cluster for DaemonApiService {
         self.lockstep_dry_run(name).await
     }
 
-    async fn fail_over_vm(&self, name: &str, request: FailOverVm) -> Result<VmView, ApiError> {
+    async fn fail_over_vm(&self, name: &str, request: FailoverDrillRequest) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let owner = lockstep_primary(vm)?;
@@ -519,7 +528,7 @@ impl Cluster for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn release_vm(&self, name: &str, request: ReleaseVm) -> Result<VmView, ApiError> {
+    async fn release_vm(&self, name: &str, request: ReleaseLostVmRequest) -> Result<VmView, ApiError> {
         self.release_lost_vm(name, request).await
     }
 

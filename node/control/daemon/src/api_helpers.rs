@@ -9,20 +9,20 @@ use std::{
 
 use futures::{FutureExt as _, TryFutureExt as _};
 use pollux_agent::host_ms;
-use pollux_api::{ApiError, ErrorCode, Health, NodeView, UserRole};
+use pollux_api::{ApiError, ErrorCode, NodeHealthView, NodeView, UserRole};
 use pollux_http::{caller, server};
 use pollux_pools::VolumeHoldError;
 use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
 use pollux_state::{
-    ClusterState, Command, Outcome, Proposal, Refusal,
+    ApplyOutcome, ClusterState, Command, Proposal, Refusal,
     id::{Incarnation, NodeId, OpId},
 };
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    daemon::DaemonContext,
-    metrics::{self, ProposalOutcome},
+    daemon_context::DaemonContext,
+    metrics::{self, ProposalOutcomeMetricLabel},
 };
 
 /// Timeout for committing a change, in milliseconds.
@@ -69,7 +69,7 @@ impl DaemonApiService {
         Some(health.into_iter().map(|health| (health.node, health)).collect())
     }
 
-    pub(crate) async fn propose(&self, command: Command) -> Result<(OpId, Outcome), ApiError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<(OpId, ApplyOutcome), ApiError> {
         let id = self.0.minter().next_id();
         let (outcome, index) = propose(&self.0, id, command).await?;
         self.wait_applied(index).await;
@@ -113,7 +113,11 @@ pub(crate) fn dry_run_commands<'a>(
 }
 
 /// Proposes a command; returns its outcome and log index.
-pub(crate) async fn propose(daemon: &DaemonContext, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
+pub(crate) async fn propose(
+    daemon: &DaemonContext,
+    id: OpId,
+    command: Command,
+) -> Result<(ApplyOutcome, u64), ApiError> {
     submit(daemon, proposal(daemon, id, command), None).await
 }
 
@@ -123,14 +127,14 @@ pub(crate) async fn submit(
     daemon: &DaemonContext,
     proposal: Proposal,
     lost: Option<NodeId>,
-) -> Result<(Outcome, u64), ApiError> {
+) -> Result<(ApplyOutcome, u64), ApiError> {
     let started = tokio::time::Instant::now();
     let deadline = Duration::from_millis(PROPOSE_MS_MAX);
     let result = daemon.consensus.propose_while_lost(proposal, lost, deadline).await;
     let outcome = match &result {
-        Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => ProposalOutcome::Refused,
-        Ok(_) => ProposalOutcome::Applied,
-        Err(_) => ProposalOutcome::Unknown,
+        Ok(applied) if matches!(applied.outcome, ApplyOutcome::Refused(_)) => ProposalOutcomeMetricLabel::Refused,
+        Ok(_) => ProposalOutcomeMetricLabel::Applied,
+        Err(_) => ProposalOutcomeMetricLabel::Unknown,
     };
     metrics::record_proposal(started.elapsed(), outcome);
     let named = |error| resolve_ids(&daemon.consensus.watch().borrow().state, error);
@@ -163,7 +167,7 @@ pub(crate) type DownNodes = BTreeSet<NodeId>;
 
 /// The nodes that the leader counts as down, as users see them.
 pub(crate) fn down_from_views(nodes: &[NodeView]) -> DownNodes {
-    nodes.iter().filter(|node| node.health == Health::Down).map(|node| NodeId(node.id)).collect()
+    nodes.iter().filter(|node| node.health == NodeHealthView::Down).map(|node| NodeId(node.id)).collect()
 }
 
 /// The nodes among these that cannot be expected to answer.

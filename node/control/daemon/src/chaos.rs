@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 use pollux_agent::host_ms;
 use pollux_api::{
-    AbortFaults, AllowFaults, ApiError, ChaosView, ErrorCode, FaultForecast, FaultKind, FaultView, InjectFault,
-    PermissionView, Problem, ProblemCode,
+    AbortChaosRequest, AllowFaults, ApiError, ChaosPermissionView, ChaosView, ErrorCode, FaultForecast, FaultKind,
+    FaultView, InjectFault, Problem, ProblemCode,
 };
 use pollux_http::Chaos;
 use pollux_state::{
@@ -32,7 +32,7 @@ use crate::{
     api_helpers::{DaemonApiService, refusal_error},
     name_lookup::find_node,
     peers::{
-        rpc::{FaultRequest, ask},
+        rpc::{InjectFaultRpcRequest, ask},
         rpc_client,
     },
 };
@@ -86,7 +86,7 @@ impl Chaos for DaemonApiService {
         rpc_client::inject(&self.0, target.node.id, order).await
     }
 
-    async fn abort_faults(&self, request: AbortFaults) -> Result<ChaosView, ApiError> {
+    async fn abort_faults(&self, request: AbortChaosRequest) -> Result<ChaosView, ApiError> {
         // The fault itself may make the log unreachable.
         self.0.faults.abort();
         self.propose(ChaosCommand::AbortFaults { operator: request.operator }.into()).await?;
@@ -100,10 +100,10 @@ fn fault_request(
     target: FaultTarget<'_>,
     request: &InjectFault,
     permission: OpId,
-) -> Result<FaultRequest, ApiError> {
+) -> Result<InjectFaultRpcRequest, ApiError> {
     let peers = request.peers.iter().map(|name| find_node(state, name).map(|node| node.id));
     let kind = kind_from_api(request.fault);
-    Ok(FaultRequest {
+    Ok(InjectFaultRpcRequest {
         permission,
         kind,
         ms: kind.one_shot_ms_max().unwrap_or(request.for_ms),
@@ -135,7 +135,7 @@ fn permitted_nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeS
 }
 
 fn view(state: &ClusterState, now: UnixMs) -> ChaosView {
-    let permission = |permission: &FaultInjectionPermission| PermissionView {
+    let permission = |permission: &FaultInjectionPermission| ChaosPermissionView {
         operator: permission.operator.clone(),
         since: permission.since,
         until: permission.until,

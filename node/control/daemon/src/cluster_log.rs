@@ -7,19 +7,19 @@ use pollux_agent::ReplicatedLog;
 use pollux_failpoints::replayed_proposals;
 use pollux_raft::Consensus;
 use pollux_state::{
-    AppliedEntry, AppliedState, Outcome, Proposal,
+    AppliedEntry, AppliedState, ApplyOutcome, Proposal,
     id::{Generation, NodeId, VmId},
 };
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::{sync::watch, time::Instant};
 
-use crate::metrics::{self, ProposalOutcome};
+use crate::metrics::{self, ProposalOutcomeMetricLabel};
 
 /// This daemon's consensus, with proposal metrics.
-pub struct ClusterLog(pub Consensus);
+pub struct ConsensusWithMetrics(pub Consensus);
 
 #[async_trait]
-impl ReplicatedLog for ClusterLog {
+impl ReplicatedLog for ConsensusWithMetrics {
     fn watch(&self) -> watch::Receiver<AppliedState> {
         self.0.watch()
     }
@@ -31,8 +31,8 @@ impl ReplicatedLog for ClusterLog {
     async fn propose_until_decided(&self, proposal: Proposal) -> AppliedEntry {
         let started = Instant::now();
         let applied = self.0.propose_until_applied(proposal.clone()).await;
-        let refused = matches!(applied.outcome, Outcome::Refused(_));
-        let outcome = if refused { ProposalOutcome::Refused } else { ProposalOutcome::Applied };
+        let refused = matches!(applied.outcome, ApplyOutcome::Refused(_));
+        let outcome = if refused { ProposalOutcomeMetricLabel::Refused } else { ProposalOutcomeMetricLabel::Applied };
         metrics::record_proposal(started.elapsed(), outcome);
         if !refused && !replayed_proposals::pauses().is_empty() {
             #[expect(clippy::disallowed_methods, reason = "nothing waits for a test's replayed proposal")]

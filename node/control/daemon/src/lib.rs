@@ -18,7 +18,7 @@ mod api_handlers;
 mod api_helpers;
 mod chaos;
 mod cluster_log;
-mod daemon;
+mod daemon_context;
 mod error;
 mod jobs;
 mod leader_adapter;
@@ -38,7 +38,7 @@ mod vms;
 
 pub use crate::metrics::MetricsError;
 pub use access::https::HttpsSettings;
-pub use cluster_log::ClusterLog;
+pub use cluster_log::ConsensusWithMetrics;
 pub use error::DaemonRunError;
 pub use lifecycle::run::{DaemonRunConfig, run, run_with};
 pub use lifecycle::shutdown::ShutdownSignal;

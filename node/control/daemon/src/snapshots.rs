@@ -4,13 +4,16 @@ mod capture;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pollux_api::{ApiError, CloneSnapshot, ClonedView, ErrorCode, SnapshotRef, SnapshotView, SnapshotVolume, Subjects};
+use pollux_api::{
+    ApiError, CloneSnapshot, ErrorCode, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView,
+    Subjects,
+};
 use pollux_http::{ApiBackend as _, Snapshots, caller::with_caller};
 use pollux_state::{
-    ClusterState, Command, Outcome, VolumeCommand,
+    ApplyOutcome, ClusterState, Command, VolumeCommand,
     command::VolumeRollback,
     feature_level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
-    hotplug_ports::HotplugPorts,
+    hotplug_ports::HotplugPortAssignments,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{AttachedDisk, DesiredVmState, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
     volume::Volume,
@@ -19,7 +22,7 @@ use pollux_state::{
 use crate::{
     api_helpers::{DaemonApiService, reject_on_witness, starting_error},
     name_lookup::find_vm,
-    peers::{rpc::SnapshotRequest, rpc_client},
+    peers::{rpc::SnapshotVolumesRpcRequest, rpc_client},
     storage::{discard_volumes, find_volume, usage_on},
     vms::clone_identity::{self, CloneIdentity},
 };
@@ -52,7 +55,7 @@ impl Snapshots for DaemonApiService {
             reject_on_witness(&self.0, "snapshot volumes that no running VM uses")?;
         }
         let (vm, volumes) = (vm.map(|vm| vm.id), volumes.iter().map(|volume| volume.id).collect());
-        let snapshot = SnapshotRequest { vm: owner.and(vm), volumes, label: request.name.clone(), pools };
+        let snapshot = SnapshotVolumesRpcRequest { vm: owner.and(vm), volumes, label: request.name.clone(), pools };
         let taken = match owner {
             Some(owner) => rpc_client::take_snapshot(&self.0, owner.node, snapshot).await,
             None => take(&self.0, snapshot).await,
@@ -103,7 +106,7 @@ impl Snapshots for DaemonApiService {
         view_of(&self.applied(), &request)
     }
 
-    async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
+    async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<SnapshotCloneResultView, ApiError> {
         // It may take minutes, and a client that leaves must not leave half a clone.
         let api = Self(self.0.clone());
         let cloning = with_caller(Box::pin(async move { api.run_clone(request).await }));
@@ -113,7 +116,7 @@ impl Snapshots for DaemonApiService {
 }
 
 impl DaemonApiService {
-    async fn run_clone(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
+    async fn run_clone(&self, request: CloneSnapshot) -> Result<SnapshotCloneResultView, ApiError> {
         let state = self.state().await;
         let (user, volumes) = resolve_target(&state, &request.of)?;
         // A volume is cloned alone, also while its VM runs.
@@ -133,12 +136,13 @@ impl DaemonApiService {
         // The new volumes, keyed by their originals.
         let mut created = BTreeMap::new();
         let cloning = async {
-            let mut view = ClonedView { vm: None, volumes: Vec::new(), own_identity: false, left_out: Vec::new() };
+            let mut view =
+                SnapshotCloneResultView { vm: None, volumes: Vec::new(), own_identity: false, left_out: Vec::new() };
             for (of, part) in volumes.iter().zip(&parts) {
                 let name = vm.map_or_else(|| request.to.clone(), |vm| clone_name(&of.name, &vm.spec.name, &request.to));
                 let sources = sources(part, &reflink);
                 let clone = VolumeCommand::CloneVolume { volume: part.id, name: name.clone(), sources };
-                let (_, Outcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
+                let (_, ApplyOutcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
                     return Err(ApiError::internal("unexpected outcome of creating a volume"));
                 };
                 created.insert(of.id, id);
@@ -223,7 +227,7 @@ impl DaemonApiService {
         let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.new_mac(), ..nic.clone() }).collect();
         // The guest names its NICs after their ports.
         let old_and_new = vm.spec.nics.iter().zip(&nics);
-        let ports = vm.spec.ports.as_ref().map(|ports| HotplugPorts {
+        let ports = vm.spec.ports.as_ref().map(|ports| HotplugPortAssignments {
             disks: ports.disks.iter().filter_map(|(volume, port)| Some((*volumes.get(volume)?, *port))).collect(),
             nics: old_and_new.filter_map(|(old, new)| Some((new.mac, *ports.nics.get(&old.mac)?))).collect(),
         });
@@ -344,7 +348,7 @@ fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiEr
 fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
     let source = |part: &Volume| part.snapshot.as_ref().and_then(|snapshot| state.volumes.get(&snapshot.of));
     let user = parts.iter().find_map(|part| state.vms.get(&source(part)?.user?));
-    let volumes = parts.iter().map(|part| SnapshotVolume {
+    let volumes = parts.iter().map(|part| SnapshotMemberVolume {
         of: source(part).map_or_else(|| part.name.clone(), |of| of.name.clone()),
         name: part.name.clone(),
         size_bytes: part.size,

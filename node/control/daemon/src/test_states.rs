@@ -3,7 +3,7 @@
 use pollux_state::{
     ClusterState,
     id::{Incarnation, NodeId, PoolId},
-    node::{HostInfo, Node},
+    node::{HostCapabilities, Node},
     vm::Vm,
     volume::{Pool, Volume},
 };
@@ -19,7 +19,7 @@ pub(crate) fn three_nodes() -> ClusterState {
             address: "192.0.2.11:7700".parse().unwrap(),
             key: [0; 32],
             incarnation: Incarnation(1),
-            facts: HostInfo::default(),
+            facts: HostCapabilities::default(),
             joined: 0,
             authority: false,
             labels: [].into(),

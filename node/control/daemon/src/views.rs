@@ -18,7 +18,7 @@ use pollux_state::{
     volume::{StorageMigrationStage, Volume},
 };
 use pollux_vm::{
-    VmActivity,
+    VmRoleActivityKind,
     events_and_effects::{MigrationProgress, MigrationStage},
 };
 use pollux_wire::limits::PAGE_BYTES;
@@ -37,23 +37,23 @@ pub(crate) struct ApiViewBuilder<'a> {
 }
 
 /// The state of a node's log, and what is wrong with it.
-fn log(health: Option<&NodeHealth>) -> (api::LogState, String) {
+fn log(health: Option<&NodeHealth>) -> (api::RaftLogStatusView, String) {
     match health.map(|health| &health.log) {
-        None => (api::LogState::Unknown, String::new()),
-        Some(RaftLogHealth::Well) => (api::LogState::Ok, String::new()),
+        None => (api::RaftLogStatusView::Unknown, String::new()),
+        Some(RaftLogHealth::Well) => (api::RaftLogStatusView::Ok, String::new()),
         Some(RaftLogHealth::Low { free_bytes }) => {
-            (api::LogState::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
+            (api::RaftLogStatusView::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
         }
-        Some(RaftLogHealth::Failed { why }) => (api::LogState::Failed, why.clone()),
+        Some(RaftLogHealth::Failed { why }) => (api::RaftLogStatusView::Failed, why.clone()),
     }
 }
 
 /// The time for which these VMs have lacked their protection until `now`, together; `None`: never.
-pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<api::Unprotected> {
+pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<api::UnprotectedTimeView> {
     let exposed = vms.into_iter().map(|vm| vm.exposure).filter(|exposure| !exposure.is_none());
     let times = exposed.map(|exposure| (exposure.today_ms(now), exposure.total_ms(now)));
     let (today_ms, total_ms) = times.reduce(|sum, it| (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1)))?;
-    Some(api::Unprotected { today_ms, total_ms })
+    Some(api::UnprotectedTimeView { today_ms, total_ms })
 }
 
 impl ApiViewBuilder<'_> {
@@ -72,11 +72,11 @@ impl ApiViewBuilder<'_> {
             witness: node.witness,
             health: match health.map(|health| health.verdict) {
                 // It is alive, but unreliable.
-                Some(LivenessVerdict::Alive) if log == api::LogState::Failed => api::Health::Suspect,
-                Some(LivenessVerdict::Alive) => api::Health::Alive,
-                Some(LivenessVerdict::Suspect) => api::Health::Suspect,
-                Some(LivenessVerdict::Down) => api::Health::Down,
-                None => api::Health::Unknown,
+                Some(LivenessVerdict::Alive) if log == api::RaftLogStatusView::Failed => api::NodeHealthView::Suspect,
+                Some(LivenessVerdict::Alive) => api::NodeHealthView::Alive,
+                Some(LivenessVerdict::Suspect) => api::NodeHealthView::Suspect,
+                Some(LivenessVerdict::Down) => api::NodeHealthView::Down,
+                None => api::NodeHealthView::Unknown,
             },
             ca_key: node.authority,
             silent_ms: health.map(|health| health.silent_ms),
@@ -120,10 +120,10 @@ impl ApiViewBuilder<'_> {
         let spec = &vm.spec;
         let shown = vm.display_phase();
         let (phase, peer, cause) = match &shown {
-            vm::VmOwnershipPhase::Stopped { cause } => (api::Phase::Stopped, None, Some(cause)),
-            vm::VmOwnershipPhase::Running { .. } => (api::Phase::Running, None, None),
-            vm::VmOwnershipPhase::Moving { to, .. } => (api::Phase::Moving, Some(to.node), None),
-            vm::VmOwnershipPhase::Arriving { from, .. } => (api::Phase::Arriving, Some(from.node), None),
+            vm::VmOwnershipPhase::Stopped { cause } => (api::VmOwnershipPhaseView::Stopped, None, Some(cause)),
+            vm::VmOwnershipPhase::Running { .. } => (api::VmOwnershipPhaseView::Running, None, None),
+            vm::VmOwnershipPhase::Moving { to, .. } => (api::VmOwnershipPhaseView::Moving, Some(to.node), None),
+            vm::VmOwnershipPhase::Arriving { from, .. } => (api::VmOwnershipPhaseView::Arriving, Some(from.node), None),
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         let definition = |spec: &vm::VmSpec| spec_to_api(self.state, vm, spec);
@@ -139,7 +139,7 @@ impl ApiViewBuilder<'_> {
             peer: peer.map(|node| self.node_name(node)),
             home: self.node_name(vm.home),
             generation: vm.generation.0,
-            runtime: status.runtime.unwrap_or(api::Runtime::Unknown),
+            runtime: status.runtime.unwrap_or(api::VmRunStateView::Unknown),
             trouble: status.trouble,
             unsaved: status.unsaved,
             cut_off: status.cut_off,
@@ -190,7 +190,7 @@ impl ApiViewBuilder<'_> {
         vm: &Vm,
         pair: &vm::LockstepPair,
         cost: Option<api::LockstepCost>,
-        comparison: Option<api::ComparisonView>,
+        comparison: Option<api::MemoryVerifyProgressView>,
     ) -> api::SecondaryView {
         let successor = vm.successor.filter(|successor| successor.of == vm::PairRole::Secondary);
         let is_unresponsive =
@@ -332,32 +332,37 @@ impl ApiViewBuilder<'_> {
 }
 
 /// Maps the owner's actor activity to the API. `waits`: the guest is paused by a disk error.
-pub(crate) fn runtime(status: Option<&VmActorStatus>, waits: bool) -> api::Runtime {
-    let Some(status) = status else { return api::Runtime::None };
+pub(crate) fn runtime(status: Option<&VmActorStatus>, waits: bool) -> api::VmRunStateView {
+    let Some(status) = status else { return api::VmRunStateView::None };
     match status.activity {
-        VmActivity::Idle => api::Runtime::None,
-        VmActivity::Starting => api::Runtime::Starting,
-        VmActivity::Running if status.progress.is_some() => api::Runtime::Sending,
-        VmActivity::Running if waits => api::Runtime::Paused,
-        VmActivity::Running => api::Runtime::Running,
-        VmActivity::Fenced | VmActivity::OutputHeld => api::Runtime::Fenced,
-        VmActivity::WaitingForLease => api::Runtime::Waiting,
-        VmActivity::HandingOver => api::Runtime::Saving,
-        VmActivity::Suspended | VmActivity::HandedOver | VmActivity::Resuming | VmActivity::WaitingForDaemon => {
-            api::Runtime::Paused
-        }
+        VmRoleActivityKind::Idle => api::VmRunStateView::None,
+        VmRoleActivityKind::Starting => api::VmRunStateView::Starting,
+        VmRoleActivityKind::Running if status.progress.is_some() => api::VmRunStateView::Sending,
+        VmRoleActivityKind::Running if waits => api::VmRunStateView::Paused,
+        VmRoleActivityKind::Running => api::VmRunStateView::Running,
+        VmRoleActivityKind::Fenced | VmRoleActivityKind::OutputHeld => api::VmRunStateView::Fenced,
+        VmRoleActivityKind::WaitingForLease => api::VmRunStateView::Waiting,
+        VmRoleActivityKind::HandingOver => api::VmRunStateView::Saving,
+        VmRoleActivityKind::Suspended
+        | VmRoleActivityKind::HandedOver
+        | VmRoleActivityKind::Resuming
+        | VmRoleActivityKind::WaitingForDaemon => api::VmRunStateView::Paused,
         // A secondary owns the VM just before its copy resumes.
-        VmActivity::Preparing | VmActivity::Secondary | VmActivity::TakingOver => api::Runtime::Receiving,
-        VmActivity::Receiving | VmActivity::Loading | VmActivity::Deciding => api::Runtime::Receiving,
-        VmActivity::Stopping | VmActivity::Ending => api::Runtime::Stopping,
+        VmRoleActivityKind::Preparing | VmRoleActivityKind::Secondary | VmRoleActivityKind::TakingOver => {
+            api::VmRunStateView::Receiving
+        }
+        VmRoleActivityKind::Receiving | VmRoleActivityKind::Loading | VmRoleActivityKind::Deciding => {
+            api::VmRunStateView::Receiving
+        }
+        VmRoleActivityKind::Stopping | VmRoleActivityKind::Ending => api::VmRunStateView::Stopping,
     }
 }
 
 /// Converts a comparison's page counts to bytes.
-pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> api::ComparisonView {
+pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> api::MemoryVerifyProgressView {
     let pages = [compared.pages, compared.total, compared.differed];
     let [bytes, of_bytes, differed_bytes] = pages.map(|pages| pages * PAGE_BYTES as u64);
-    api::ComparisonView { bytes, of_bytes, differed_bytes }
+    api::MemoryVerifyProgressView { bytes, of_bytes, differed_bytes }
 }
 
 pub(crate) fn cost_view(cost: &EpochStats) -> api::LockstepCost {
@@ -419,21 +424,21 @@ fn failure_code(kind: api::OperationKind, reason: &str) -> api::ErrorCode {
     }
 }
 
-fn copy_view(operation: &Operation) -> Option<api::CopyView> {
+fn copy_view(operation: &Operation) -> Option<api::StorageMigrationStatsView> {
     let Some((_, OperationResult::VolumeMoved(report))) = operation.ended else { return None };
     let ReplicaCopyReport { copied_bytes, copy_ms, compare_ms } = report;
-    Some(api::CopyView { copied_bytes, copy_ms, compare_ms })
+    Some(api::StorageMigrationStatsView { copied_bytes, copy_ms, compare_ms })
 }
 
-fn report_view(report: &MigrationReport) -> api::ReportView {
-    api::ReportView {
+fn report_view(report: &MigrationReport) -> api::MigrationStatsView {
+    api::MigrationStatsView {
         rounds: report.rounds,
         wire_bytes: report.wire_bytes,
         pages: report.pages,
         zero_pages: report.zero_pages,
         pause_ms: report.pause_ms,
         total_ms: report.total_ms,
-        parts: api::PauseView {
+        parts: api::DowntimeBreakdownView {
             stop_us: report.parts.stop_us,
             pages_us: report.parts.pages_us,
             save_us: report.parts.save_us,
@@ -465,9 +470,9 @@ mod tests {
     #[test]
     fn waiting_for_lease_has_its_own_runtime_state() {
         let of = |activity| runtime(Some(&VmActorStatus { activity, ..VmActorStatus::default() }), false);
-        assert_eq!(of(VmActivity::WaitingForLease), api::Runtime::Waiting);
-        assert_eq!(of(VmActivity::WaitingForDaemon), api::Runtime::Paused);
-        assert_eq!(of(VmActivity::TakingOver), api::Runtime::Receiving);
-        assert_eq!(runtime(None, false), api::Runtime::None);
+        assert_eq!(of(VmRoleActivityKind::WaitingForLease), api::VmRunStateView::Waiting);
+        assert_eq!(of(VmRoleActivityKind::WaitingForDaemon), api::VmRunStateView::Paused);
+        assert_eq!(of(VmRoleActivityKind::TakingOver), api::VmRunStateView::Receiving);
+        assert_eq!(runtime(None, false), api::VmRunStateView::None);
     }
 }

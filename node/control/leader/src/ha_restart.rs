@@ -85,7 +85,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
             let last_contact = |node: &NodeHealth| Some((node.node, now.checked_sub(last_leader.since_contact(node))?));
             let last_contact: LastContacts = health.iter().filter_map(last_contact).collect();
             let restarted = restart(daemon, &state, &down, &last_contact, &lost, &tried).await;
-            for HaRestartAttempt { vm, from, to } in restarted {
+            for HaRestartOutcome { vm, from, to } in restarted {
                 if to.is_some() {
                     tried.entry(vm).or_default().insert(from);
                 } else {
@@ -137,7 +137,7 @@ fn is_in_grace_period(vm: &Vm, health: &[NodeHealth]) -> bool {
 }
 
 /// The outcome of an attempt to restart a VM.
-struct HaRestartAttempt {
+struct HaRestartOutcome {
     vm: VmId,
     /// Its old home.
     from: NodeId,
@@ -146,7 +146,7 @@ struct HaRestartAttempt {
 }
 
 /// The context that the concurrent restarts of one poll share.
-struct HaRestartRound<'a> {
+struct HaRestartPollContext<'a> {
     daemon: &'a dyn LeaderContext,
     state: &'a ClusterState,
     last_contact: &'a LastContacts,
@@ -165,10 +165,10 @@ async fn restart(
     last_contact: &LastContacts,
     lost: &[&Vm],
     tried: &FailedNodes,
-) -> Vec<HaRestartAttempt> {
+) -> Vec<HaRestartOutcome> {
     let mut scheduler = VmScheduler::new(state, down.clone());
     let (checks, proposals) = (Semaphore::new(CONCURRENCY), Semaphore::new(CONCURRENCY));
-    let round = HaRestartRound { daemon, state, last_contact, checks, proposals };
+    let round = HaRestartPollContext { daemon, state, last_contact, checks, proposals };
     let (notify, mut placed) = mpsc::channel(lost.len().max(1));
     let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
     for group in lost.chunk_by(|one, next| one.spec.priority == next.spec.priority) {
@@ -219,27 +219,27 @@ fn choose<'a>(scheduler: &mut VmScheduler<'_>, vms: &[&'a Vm], tried: &FailedNod
 /// Restarts a VM on the first of these nodes that can start it. Reports the choice, or that there is none, as soon as
 /// it is known.
 async fn restart_one(
-    round: &HaRestartRound<'_>,
+    round: &HaRestartPollContext<'_>,
     vm: &Vm,
     candidates: Vec<NodeId>,
     placed: mpsc::Sender<(VmId, Option<NodeId>)>,
-) -> HaRestartAttempt {
+) -> HaRestartOutcome {
     let permit = round.checks.acquire().await;
     let target = first_fit(round, vm, candidates).await;
     drop(permit);
     // The channel has capacity for every VM, and a closed receiver no longer needs the result.
     let _ = placed.send((vm.id, target)).await;
-    let without = HaRestartAttempt { vm: vm.id, from: vm.home, to: None };
+    let without = HaRestartOutcome { vm: vm.id, from: vm.home, to: None };
     let Some(to) = target else { return without };
     let _permit = round.proposals.acquire().await;
-    if propose_restart(round, vm, to).await { HaRestartAttempt { to: target, ..without } } else { without }
+    if propose_restart(round, vm, to).await { HaRestartOutcome { to: target, ..without } } else { without }
 }
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
-async fn first_fit(round: &HaRestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>) -> Option<NodeId> {
+async fn first_fit(round: &HaRestartPollContext<'_>, vm: &Vm, candidates: Vec<NodeId>) -> Option<NodeId> {
     // If this many hosts are isolated, the VM's network is probably meant to be.
     const ISOLATED_MAX: usize = 8;
-    let HaRestartRound { daemon, state, .. } = round;
+    let HaRestartPollContext { daemon, state, .. } = round;
     let mut isolated = Vec::new();
     for to in candidates {
         if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
@@ -257,8 +257,8 @@ async fn first_fit(round: &HaRestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>)
 }
 
 /// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.
-async fn propose_restart(round: &HaRestartRound<'_>, vm: &Vm, to: NodeId) -> bool {
-    let HaRestartRound { daemon, state, last_contact, .. } = round;
+async fn propose_restart(round: &HaRestartPollContext<'_>, vm: &Vm, to: NodeId) -> bool {
+    let HaRestartPollContext { daemon, state, last_contact, .. } = round;
     tracing::info!(
         vm = vm.spec.name,
         to = state.name_of(to),

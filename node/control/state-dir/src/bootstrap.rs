@@ -8,7 +8,7 @@ use std::{
 
 use pollux_link::{
     CertificateFingerprint, ClusterCa, ClusterCaError, ClusterJoinError, JoinToken, JoinTokenParseError,
-    NodeIdentityError, NodeKeyPair, NodeTlsIdentity, PeerRole,
+    NodeIdentityError, NodeKeyPair, NodeTlsIdentity, PeerMembershipRole,
 };
 use pollux_state::{
     Command, Proposal,
@@ -75,7 +75,7 @@ pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<ClusterInitRe
     dir.clear_unfinished_bootstrap()?;
     let cluster = ClusterId(rand::random());
     let authority = ClusterCa::create(cluster)?;
-    let identity = authority.identity(FIRST_NODE, name, PeerRole::Member)?;
+    let identity = authority.identity(FIRST_NODE, name, PeerMembershipRole::Member)?;
     authority.save(&dir.authority())?;
     identity.save(&dir.identity())?;
     let key = key_hash(identity.public_key());
@@ -161,7 +161,7 @@ pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<NodeJo
         id: identity.node().0,
         listen,
         dir: path.to_owned(),
-        witness: identity.role() == PeerRole::Witness,
+        witness: identity.role() == PeerMembershipRole::Witness,
     })
 }
 

@@ -12,9 +12,9 @@
 //! It must never depend on the log store, on VMs or on the daemon: the CLI uses it without them.
 
 pub mod bootstrap;
+pub mod cluster_identity_switch;
 pub mod dir;
 pub mod disaster_recovery_plan;
-pub mod identity_replacement;
 pub mod readdress;
 
 /// Default directory for a node's identity, log and keys.

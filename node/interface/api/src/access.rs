@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Default TCP port of the HTTPS API.
 pub const WEB_PORT: u16 = 7443;
-/// Name prefix of an [uploaded file](UploadView). Such a name is valid wherever a request takes an image path.
+/// Name prefix of an [uploaded file](UploadedFileView). Such a name is valid wherever a request takes an image path.
 pub const UPLOAD_PREFIX: &str = "upload:/";
 
 /// A user's role. Each role includes the permissions of the previous ones.
@@ -54,22 +54,23 @@ pub struct AddUser {
 
 /// Change a user's role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SetUser {
+#[serde(rename = "SetUser", deny_unknown_fields)]
+pub struct SetUserRole {
     /// New role.
     pub role: UserRole,
 }
 
 /// A user with a new key, which the cluster does not keep.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct KeyView {
+#[serde(rename = "KeyView")]
+pub struct IssuedUserKeyView {
     /// The user.
     pub user: UserView,
     /// The key, for the header `Authorization: Bearer KEY`.
     pub key: String,
 }
 
-impl fmt::Debug for KeyView {
+impl fmt::Debug for IssuedUserKeyView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyView").field("user", &self.user).finish_non_exhaustive()
     }
@@ -77,7 +78,8 @@ impl fmt::Debug for KeyView {
 
 /// Remote access to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct AccessView {
+#[serde(rename = "AccessView")]
+pub struct RemoteAccessView {
     /// The calling user; `null` on the daemon's Unix socket.
     pub caller: Option<UserView>,
     /// PEM certificate of the CA that signs the nodes' HTTPS certificates; `null` until the first user is added.
@@ -85,12 +87,13 @@ pub struct AccessView {
     /// Its SHA-256, as browsers show it.
     pub fingerprint: Option<String>,
     /// The HTTPS endpoint of each host.
-    pub ports: Vec<PortView>,
+    pub ports: Vec<HttpsEndpointView>,
 }
 
 /// A node's HTTPS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct PortView {
+#[serde(rename = "PortView")]
+pub struct HttpsEndpointView {
     /// The node.
     pub node: String,
     /// Its address, if it is open.
@@ -101,8 +104,8 @@ pub struct PortView {
 
 /// Reserve space for an upload on the responding node. Send the content with `PUT /v1/uploads/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct BeginUpload {
+#[serde(rename = "BeginUpload", deny_unknown_fields)]
+pub struct ReserveUploadRequest {
     /// Name of the file, without a directory.
     pub name: String,
     /// Size in bytes.
@@ -111,7 +114,8 @@ pub struct BeginUpload {
 
 /// A file uploaded to a node. It is kept for import for up to an hour.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct UploadView {
+#[serde(rename = "UploadView")]
+pub struct UploadedFileView {
     /// Its id.
     pub id: String,
     /// Its name in requests to the same node, in place of a path.

@@ -49,8 +49,8 @@ pub enum FaultWay {
 
 /// Storage that a fault affects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum FaultyStorage {
+#[serde(rename = "FaultyStorage", rename_all = "lowercase")]
+pub enum StorageFaultTarget {
     /// All pools of the node.
     #[default]
     Pools,
@@ -109,7 +109,7 @@ pub struct InjectFault {
     pub loss_percent: u8,
     /// For `full`, `io-error` and `io-slow`: the storage.
     #[serde(default)]
-    pub storage: FaultyStorage,
+    pub storage: StorageFaultTarget,
     /// For `clock`: the offset from the host's clock in milliseconds, up to a day; negative: behind.
     #[serde(default = "default_ahead_ms")]
     pub ahead_ms: i64,
@@ -156,7 +156,7 @@ impl InjectFault {
             way: FaultWay::default(),
             delay_ms: default_delay_ms(),
             loss_percent: default_loss_percent(),
-            storage: FaultyStorage::default(),
+            storage: StorageFaultTarget::default(),
             ahead_ms: default_ahead_ms(),
             accept: Vec::new(),
             restarted_by_caller: false,
@@ -231,8 +231,8 @@ pub enum VmFate {
 
 /// End the injected fault and revoke the permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct AbortFaults {
+#[serde(rename = "AbortFaults", deny_unknown_fields)]
+pub struct AbortChaosRequest {
     /// Name of the user; recorded. May be empty.
     #[serde(default)]
     pub operator: String,
@@ -242,14 +242,15 @@ pub struct AbortFaults {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ChaosView {
     /// The permission; `null`: none is in force.
-    pub permission: Option<PermissionView>,
+    pub permission: Option<ChaosPermissionView>,
     /// The last fault, until its node reports that it has ended; `null`: the next one may begin.
     pub fault: Option<FaultView>,
 }
 
 /// Permission to inject faults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct PermissionView {
+#[serde(rename = "PermissionView")]
+pub struct ChaosPermissionView {
     /// Name of the responsible user.
     pub operator: String,
     /// Time at which it was given.

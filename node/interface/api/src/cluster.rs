@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{failover::FailoversView, node::NodeView};
+use crate::{failover::LastFailoversView, node::NodeView};
 
 /// Cluster state as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -47,16 +47,16 @@ pub struct ClusterView {
     pub cannot_restart: Vec<String>,
     /// Most recent successful failovers.
     #[serde(default)]
-    pub failovers: FailoversView,
+    pub failovers: LastFailoversView,
     /// Time without protection, summed over all existing VMs. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unprotected: Option<crate::Unprotected>,
+    pub unprotected: Option<crate::UnprotectedTimeView>,
 }
 
 /// Request for a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct TokenRequest {
+#[serde(rename = "TokenRequest", deny_unknown_fields)]
+pub struct JoinTokenRequest {
     /// Name of the node that joins with it.
     pub node: String,
     /// Validity in seconds.
@@ -68,7 +68,8 @@ pub struct TokenRequest {
 
 /// A join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct TokenView {
+#[serde(rename = "TokenView")]
+pub struct JoinTokenView {
     /// The token: a secret, shown only once.
     pub token: String,
     /// Name of the node that joins with it.

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Last failover of each kind after a host became unresponsive; `null`: none. Planned handovers do not count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct FailoversView {
+#[serde(rename = "FailoversView")]
+pub struct LastFailoversView {
     /// A lockstep VM continued on its secondary.
     #[serde(default)]
     pub lockstep: Option<FailoverView>,

@@ -54,7 +54,7 @@ pub struct ImportVm {
     /// The VM. It boots from the image's volume; `volumes` lists additional, existing ones.
     pub vm: CreateVm,
     /// The image. It becomes the VM's first volume, with the VM's name.
-    pub image: VmImage,
+    pub image: NewVmImageSource,
     /// A raw cloud-init seed disk: absolute path of a regular file on the responding node. It becomes the second
     /// volume, `NAME-seed`. The file is no longer needed once this request returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,8 +63,8 @@ pub struct ImportVm {
 
 /// Image for a new VM. The file is on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct VmImage {
+#[serde(rename = "VmImage", deny_unknown_fields)]
+pub struct NewVmImageSource {
     /// Absolute path of a regular file on the responding node, without symbolic links.
     pub path: String,
     /// Format of the file; by default detected from the content, as for an import.
@@ -112,7 +112,8 @@ pub enum TransferKind {
 
 /// An import or an export. It runs on one node, and ends with that node's daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct TransferView {
+#[serde(rename = "TransferView")]
+pub struct ImportExportJobView {
     /// Its number on that node.
     pub id: u64,
     /// Direction.
@@ -139,7 +140,7 @@ pub struct TransferView {
     pub error: Option<ApiError>,
 }
 
-impl TransferView {
+impl ImportExportJobView {
     /// True if it has ended.
     #[must_use]
     pub fn ended(&self) -> bool {

@@ -18,6 +18,7 @@
 //! level-triggered, so a lost response is harmless.
 
 mod access;
+mod cdrom_media;
 mod chaos;
 mod cluster;
 mod cluster_problem;
@@ -27,7 +28,6 @@ mod event;
 mod failover;
 mod host_check;
 mod import_export;
-mod iso;
 mod migration;
 mod node;
 mod operation;
@@ -48,50 +48,61 @@ mod vm_spec;
 mod volume;
 
 pub use access::{
-    AccessView, AddUser, BeginUpload, KeyView, PortView, SetUser, UPLOAD_PREFIX, UploadView, UserRole, UserView,
-    WEB_PORT,
+    AddUser, HttpsEndpointView, IssuedUserKeyView, RemoteAccessView, ReserveUploadRequest, SetUserRole, UPLOAD_PREFIX,
+    UploadedFileView, UserRole, UserView, WEB_PORT,
 };
-pub use chaos::{
-    AbortFaults, AllowFaults, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay, FaultyStorage, InjectFault,
-    PermissionView, VmFate, VmForecast,
-};
-pub use cluster::{ClusterView, TokenRequest, TokenView};
-pub use cluster_problem::{Problem, ProblemCode, Subjects};
-pub use error::{ApiError, ErrorCode, ErrorKind};
-pub use event::{EventView, EventsView};
-pub use failover::{FailoverView, FailoversView};
-pub use host_check::{CheckState, CheckView};
-pub use import_export::{
-    ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
-};
-pub use iso::{
+pub use cdrom_media::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, InsertDisc, InstallVm, SCREEN_PROTOCOL,
     WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
 };
-pub use migration::{
-    BLACKOUT_MS_DEFAULT, DiskMoveView, ForecastView, MigrateVm, Obstacle, Preflight, PreflightView, Storage, TargetView,
+pub use chaos::{
+    AbortChaosRequest, AllowFaults, ChaosPermissionView, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay,
+    InjectFault, StorageFaultTarget, VmFate, VmForecast,
 };
-pub use node::{Health, LogState, Lost, NodeRole, NodeView, RejectionCounts, RemoveNode, RemovedView};
-pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
-pub use placement_explanation::{PlaceView, RECENT_EVENTS_MAX, WhyView};
+pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
+pub use cluster_problem::{Problem, ProblemCode, Subjects};
+pub use error::{ApiError, ErrorCode, ErrorKind};
+pub use event::{EventView, EventsView};
+pub use failover::{FailoverView, LastFailoversView};
+pub use host_check::{CheckState, CheckView};
+pub use import_export::{
+    ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume, NewVmImageSource,
+    TransferKind,
+};
+pub use migration::{
+    BLACKOUT_MS_DEFAULT, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
+    MigrationVolumePlanView, Obstacle, Preflight, PreflightView,
+};
+pub use node::{
+    LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogStatusView, RejectionCounts, RemoveNode,
+    RemovedView,
+};
+pub use operation::{
+    DowntimeBreakdownView, MigrationStatsView, OperationKind, OperationResult, OperationView, ProgressView,
+    StorageMigrationStatsView,
+};
+pub use placement_explanation::{PlacementCandidateView, PlacementExplanationView, RECENT_EVENTS_MAX};
 pub use pool::{AddPool, PoolState, PoolView};
 pub use protection::{
-    BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
-    SecondaryView, Unprotected,
+    FailoverDrillRequest, LockstepCost, LockstepForecast, LockstepPreflight, MemoryVerifyProgressView, Protection,
+    SecondaryCandidateView, SecondaryView, SetVmProtectionRequest, UnprotectedTimeView,
 };
 pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
-pub use resource_usage::{Usage, UsageView};
+pub use resource_usage::{ResourceUsageSample, UsageView};
 pub use scheduling::{
-    Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
-    SetHealing,
+    BalanceVmsRequest, DrainNode, DrainPlan, DrainView, HealingView, LoadBalancePlanView, PlannedBalanceMigration,
+    SetHaRestartMode, SetNodeLabelsRequest, SetVmAffinity, VmDrainPlanView,
 };
-pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
-pub use update_requests::{AcceptReplica, RenameVolume, RestartVm, SetVolume};
-pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
+pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
+pub use update_requests::{AcceptStaleReplicaRequest, RenameVolume, RestartVm, SetVolume};
+pub use vm::{
+    DeleteVm, Desired, NicView, ReleaseLostVmRequest, StartVm, StopVm, TakeBack, VmOwnershipPhaseView, VmRunStateView,
+    VmSerialConsoleLog, VmView,
+};
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_spec::{
-    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, Priority, SetVm, VCPUS_DEFAULT,
-    WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT, Watchdog,
+    CreateNic, CreateVm, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, SetVm,
+    VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,

@@ -7,8 +7,8 @@ pub const BLACKOUT_MS_DEFAULT: u32 = 300;
 
 /// How a migration handles the VM's volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Storage {
+#[serde(rename = "Storage", rename_all = "kebab-case")]
+pub enum MigrationStorageMode {
     /// Volumes that are not in sync at the target are copied there first. The copy replaces the replica on the source, if there is one.
     #[default]
     Auto,
@@ -40,7 +40,7 @@ pub struct MigrateVm {
     pub warm: bool,
     /// How to handle its volumes.
     #[serde(default)]
-    pub storage: Storage,
+    pub storage: MigrationStorageMode,
     /// Pool at the target for the copied volumes; by default the pool with the same name as on the source, or the
     /// only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,7 +57,7 @@ impl MigrateVm {
             bandwidth: None,
             allow_throttle: false,
             warm: false,
-            storage: Storage::default(),
+            storage: MigrationStorageMode::default(),
             pool: None,
         }
     }
@@ -84,7 +84,7 @@ pub struct Preflight {
     pub warm: bool,
     /// How to handle its volumes.
     #[serde(default)]
-    pub storage: Storage,
+    pub storage: MigrationStorageMode,
     /// Pool at the target for the copied volumes; by default the pool with the same name as on the source, or the
     /// only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,12 +103,13 @@ pub struct PreflightView {
     /// The node that runs it, or its home.
     pub from: Option<String>,
     /// The requested target, or all other nodes, by name.
-    pub targets: Vec<TargetView>,
+    pub targets: Vec<MigrationDryRunTargetView>,
 }
 
 /// Result of a dry run for one target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct TargetView {
+#[serde(rename = "TargetView")]
+pub struct MigrationDryRunTargetView {
     /// The node.
     pub node: String,
     /// True if there are no blockers.
@@ -119,17 +120,18 @@ pub struct TargetView {
     #[serde(default)]
     pub notes: Vec<Obstacle>,
     /// Expected cost; `null` if no target was requested, or the measurement failed.
-    pub forecast: Option<ForecastView>,
+    pub forecast: Option<MigrationForecastView>,
     /// Reason for the missing forecast.
     pub no_forecast: Option<String>,
     /// Its volumes, with the copies that the migration needs.
     #[serde(default)]
-    pub disks: Vec<DiskMoveView>,
+    pub disks: Vec<MigrationVolumePlanView>,
 }
 
 /// A volume of a migrating VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct DiskMoveView {
+#[serde(rename = "DiskMoveView")]
+pub struct MigrationVolumePlanView {
     /// Name of the volume.
     pub volume: String,
     /// Replica that the copy replaces, as `NODE:POOL`; `null`: nothing is copied.
@@ -160,7 +162,8 @@ impl Obstacle {
 
 /// Estimated cost of a migration, from a half-second sample.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct ForecastView {
+#[serde(rename = "ForecastView")]
+pub struct MigrationForecastView {
     /// True if the migration converges within the downtime limit.
     pub converges: bool,
     /// Reason why it does not converge.

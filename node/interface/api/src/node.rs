@@ -19,8 +19,8 @@ pub enum NodeRole {
 
 /// Health of a node, as judged by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Health {
+#[serde(rename = "Health", rename_all = "lowercase")]
+pub enum NodeHealthView {
     /// Its heartbeats arrive in time.
     Alive,
     /// One or more heartbeats are overdue.
@@ -34,8 +34,8 @@ pub enum Health {
 
 /// The state of a node's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum LogState {
+#[serde(rename = "LogState", rename_all = "lowercase")]
+pub enum RaftLogStatusView {
     /// It works.
     Ok,
     /// It works, but its disk is low on space.
@@ -67,7 +67,7 @@ pub struct NodeView {
     #[serde(default)]
     pub witness: bool,
     /// Its health, as judged by the leader.
-    pub health: Health,
+    pub health: NodeHealthView,
     /// True if it has the cluster's CA key: hosts join through it.
     #[serde(default)]
     pub ca_key: bool,
@@ -75,7 +75,7 @@ pub struct NodeView {
     pub silent_ms: Option<u64>,
     /// State of its log, as reported by the node.
     #[serde(default)]
-    pub log: LogState,
+    pub log: RaftLogStatusView,
     /// Error of its log; empty: none.
     #[serde(default)]
     pub log_trouble: String,
@@ -132,13 +132,13 @@ pub struct RemoveNode {
     pub incarnation: u64,
     /// Set if its host is permanently off: release the VMs that it owned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<Lost>,
+    pub lost: Option<LostHostDeclaration>,
 }
 
 /// An operator's declaration that a host is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Lost {
+#[serde(rename = "Lost", deny_unknown_fields)]
+pub struct LostHostDeclaration {
     /// Name of the operator; recorded.
     pub operator: String,
     /// VMs of the host that the operator saw, each with its generation. The request is refused if they have changed since.

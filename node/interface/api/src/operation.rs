@@ -69,12 +69,12 @@ pub struct OperationView {
     #[serde(default)]
     pub code: Option<ErrorCode>,
     /// Statistics of a migration.
-    pub report: Option<ReportView>,
+    pub report: Option<MigrationStatsView>,
     /// Progress reported by the source; `null` if it does not respond or has not started.
     pub progress: Option<ProgressView>,
     /// Statistics of a finished storage migration.
     #[serde(default)]
-    pub copy: Option<CopyView>,
+    pub copy: Option<StorageMigrationStatsView>,
     /// For a drain, the VMs that are still on the node.
     #[serde(default)]
     pub left: Vec<String>,
@@ -82,7 +82,8 @@ pub struct OperationView {
 
 /// Statistics of a storage migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct CopyView {
+#[serde(rename = "CopyView")]
+pub struct StorageMigrationStatsView {
     /// Copied bytes, without holes, and including new writes during the copy.
     pub copied_bytes: u64,
     /// Time until the new replica was in sync, in milliseconds.
@@ -122,7 +123,8 @@ pub struct ProgressView {
 
 /// Statistics of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct ReportView {
+#[serde(rename = "ReportView")]
+pub struct MigrationStatsView {
     /// Passes over memory, the last one (paused) included.
     pub rounds: u32,
     /// Payload bytes sent over the network.
@@ -137,7 +139,7 @@ pub struct ReportView {
     pub total_ms: u64,
     /// Breakdown of the pause.
     #[serde(default)]
-    pub parts: PauseView,
+    pub parts: DowntimeBreakdownView,
     /// Strongest throttling of the guest, in percent.
     #[serde(default)]
     pub throttle_percent: u8,
@@ -149,7 +151,8 @@ pub struct ReportView {
 
 /// Breakdown of a pause, in microseconds. Saving overlaps with sending the last pages, and loading with committing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct PauseView {
+#[serde(rename = "PauseView")]
+pub struct DowntimeBreakdownView {
     /// Time until the guest was paused and all its frames had left.
     pub stop_us: u32,
     /// Finding and sending the last pages.

@@ -9,7 +9,8 @@ pub const RECENT_EVENTS_MAX: usize = 5;
 
 /// Placement of a VM, with the reasons.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct WhyView {
+#[serde(rename = "WhyView")]
+pub struct PlacementExplanationView {
     /// The VM.
     pub vm: VmView,
     /// Event that placed or stopped the VM; `null` if the cluster does not keep it any more.
@@ -19,7 +20,7 @@ pub struct WhyView {
     /// Reason why it cannot migrate to any target now; `null` if there is none, or the VM is not running.
     pub held: Option<String>,
     /// Every node, by name.
-    pub nodes: Vec<PlaceView>,
+    pub nodes: Vec<PlacementCandidateView>,
     /// Problems of its volumes and its host.
     #[serde(default)]
     pub troubles: Vec<Problem>,
@@ -29,7 +30,8 @@ pub struct WhyView {
 
 /// A candidate node for a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct PlaceView {
+#[serde(rename = "PlaceView")]
+pub struct PlacementCandidateView {
     /// The node.
     pub node: String,
     /// True if the node owns the VM.

@@ -38,12 +38,13 @@ pub struct SecondaryView {
     pub cost: Option<LockstepCost>,
     /// Progress of the comparison with the guest, if a user has requested one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub comparison: Option<ComparisonView>,
+    pub comparison: Option<MemoryVerifyProgressView>,
 }
 
 /// Time for which VMs ran without their configured protection, as far as the cluster knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Unprotected {
+#[serde(rename = "Unprotected")]
+pub struct UnprotectedTimeView {
     /// Since midnight in UTC, in milliseconds.
     pub today_ms: u64,
     /// In total, in milliseconds.
@@ -52,7 +53,8 @@ pub struct Unprotected {
 
 /// Comparison of a copy with its guest. It has ended when `bytes` equals `of_bytes`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct ComparisonView {
+#[serde(rename = "ComparisonView")]
+pub struct MemoryVerifyProgressView {
     /// Compared memory, in bytes.
     pub bytes: u64,
     /// Memory of the guest, in bytes.
@@ -93,8 +95,8 @@ pub struct LockstepCost {
 
 /// Set the protection of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ProtectVm {
+#[serde(rename = "ProtectVm", deny_unknown_fields)]
+pub struct SetVmProtectionRequest {
     /// Kind of protection.
     pub protection: Protection,
     /// In lockstep, limit for the delay of the VM's output, in milliseconds. Without it, the delay is chosen so that the VM keeps most of its speed.
@@ -112,8 +114,8 @@ pub struct ProtectVm {
 
 /// Test the failover of a VM in lockstep.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct FailOverVm {
+#[serde(rename = "FailOverVm", deny_unknown_fields)]
+pub struct FailoverDrillRequest {
     /// Kill the guest's process instead of a planned handover.
     #[serde(default)]
     pub hard: bool,
@@ -131,7 +133,7 @@ pub struct LockstepPreflight {
     /// Blockers that apply to every node.
     pub obstacles: Vec<Obstacle>,
     /// Every other node, by name.
-    pub nodes: Vec<BesideView>,
+    pub nodes: Vec<SecondaryCandidateView>,
     /// Expected overhead with the first eligible node; `null`: see `no_forecast`.
     pub forecast: Option<LockstepForecast>,
     /// Reason for a missing forecast.
@@ -141,7 +143,8 @@ pub struct LockstepPreflight {
 
 /// A candidate secondary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct BesideView {
+#[serde(rename = "BesideView")]
+pub struct SecondaryCandidateView {
     /// The node.
     pub node: String,
     /// True if there are no blockers.

@@ -85,7 +85,7 @@ pub fn segment(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{StopVm, TokenRequest};
+    use crate::{JoinTokenRequest, StopVm};
 
     #[test]
     fn generation_comes_from_query_or_body() {
@@ -108,7 +108,7 @@ mod tests {
     fn an_empty_body_is_an_empty_object() {
         assert_eq!(body::<StopVm>(b""), Ok(StopVm { force: false }));
         assert_eq!(body::<StopVm>(br#"{"force":true}"#), Ok(StopVm { force: true }));
-        let missing = body::<TokenRequest>(b"").unwrap_err();
+        let missing = body::<JoinTokenRequest>(b"").unwrap_err();
         assert!(missing.message.contains("node"), "{missing}");
         let unknown = body::<StopVm>(br#"{"farce":true}"#).unwrap_err();
         assert!(unknown.message.contains("farce"), "{unknown}");

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// Averages over a few seconds. A host's disk and network figures are the sums over its VMs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Usage {
+#[serde(rename = "Usage")]
+pub struct ResourceUsageSample {
     /// End of the interval by the host's clock, in milliseconds since 1970.
     pub at: u64,
     /// Utilisation of all its CPUs. A VM's figure includes QEMU's overhead, so it may exceed 100.
@@ -31,7 +32,7 @@ pub struct Usage {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct UsageView {
     /// Hosts, by name.
-    pub nodes: BTreeMap<String, Usage>,
+    pub nodes: BTreeMap<String, ResourceUsageSample>,
     /// VMs, by name.
-    pub vms: BTreeMap<String, Usage>,
+    pub vms: BTreeMap<String, ResourceUsageSample>,
 }

@@ -41,7 +41,7 @@ pub struct DrainPlan {
     /// True if all VMs can leave.
     pub fits: bool,
     /// The VMs, in the order in which they leave.
-    pub steps: Vec<DrainStep>,
+    pub steps: Vec<VmDrainPlanView>,
     /// Limitations of the cluster while the node is away.
     pub notes: Vec<String>,
     /// Remedy, if the node is down and cannot let its VMs go; otherwise empty.
@@ -51,7 +51,8 @@ pub struct DrainPlan {
 
 /// Plan for one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct DrainStep {
+#[serde(rename = "DrainStep")]
+pub struct VmDrainPlanView {
     /// Name of the VM.
     pub vm: String,
     /// Target node; `null`: none.
@@ -64,16 +65,16 @@ pub struct DrainStep {
 
 /// Replace the labels of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct LabelNode {
+#[serde(rename = "LabelNode", deny_unknown_fields)]
+pub struct SetNodeLabelsRequest {
     /// All labels.
     pub labels: Vec<String>,
 }
 
 /// Configure the HA restart of VMs from unresponsive hosts. An empty request enables it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SetHealing {
+#[serde(rename = "SetHealing", deny_unknown_fields)]
+pub struct SetHaRestartMode {
     /// Pause it for this many seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause_s: Option<u64>,
@@ -95,8 +96,8 @@ pub struct HealingView {
 
 /// Set the affinity rules of a VM. An empty rule allows any node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct PlaceVm {
+#[serde(rename = "PlaceVm", deny_unknown_fields)]
+pub struct SetVmAffinity {
     /// On these nodes only.
     #[serde(default)]
     pub nodes: Vec<String>,
@@ -113,8 +114,8 @@ pub struct PlaceVm {
 
 /// Spread the memory of the VMs evenly over the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Balance {
+#[serde(rename = "Balance", deny_unknown_fields)]
+pub struct BalanceVmsRequest {
     /// Number of migrations to start; 0 only returns the plan.
     #[serde(default)]
     pub begin: u32,
@@ -122,14 +123,16 @@ pub struct Balance {
 
 /// Planned migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct BalanceView {
+#[serde(rename = "BalanceView")]
+pub struct LoadBalancePlanView {
     /// The migrations, in order.
-    pub moves: Vec<BalanceStep>,
+    pub moves: Vec<PlannedBalanceMigration>,
 }
 
 /// One planned migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct BalanceStep {
+#[serde(rename = "BalanceStep")]
+pub struct PlannedBalanceMigration {
     /// The VM.
     pub vm: String,
     /// Current node.

@@ -40,7 +40,7 @@ pub struct SnapshotView {
     /// Time at which it was taken, in milliseconds since 1970.
     pub taken: u64,
     /// Its volumes.
-    pub volumes: Vec<SnapshotVolume>,
+    pub volumes: Vec<SnapshotMemberVolume>,
     /// False if it was never completed: delete it.
     pub usable: bool,
     /// True if the guest agent flushed and froze all file systems; false: the guest was only paused, and its disks are
@@ -54,7 +54,8 @@ pub struct SnapshotView {
 
 /// One volume's part of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct SnapshotVolume {
+#[serde(rename = "SnapshotVolume")]
+pub struct SnapshotMemberVolume {
     /// The source volume.
     pub of: String,
     /// Its own name, for `volume show`, `volume export` and the like.
@@ -67,7 +68,8 @@ pub struct SnapshotVolume {
 
 /// The result of cloning a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct ClonedView {
+#[serde(rename = "ClonedView")]
+pub struct SnapshotCloneResultView {
     /// The new VM, stopped.
     pub vm: Option<String>,
     /// The new volumes.

@@ -29,8 +29,8 @@ pub struct RenameVolume {
 
 /// Override: declare a volume's in-sync replicas permanently lost, and continue with a stale replica alone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct AcceptReplica {
+#[serde(rename = "AcceptReplica", deny_unknown_fields)]
+pub struct AcceptStaleReplicaRequest {
     /// Its pool, as `NODE:POOL`.
     pub from: String,
     /// The operator who declares the others lost.

@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CreateNic, DiskView, Obstacle, PlaceVm, Priority, Protection, SecondaryView, SetVm, Watchdog};
+use crate::{
+    CreateNic, DiskView, GuestWatchdogAction, Obstacle, Protection, SecondaryView, SetVm, SetVmAffinity,
+    VmPlacementPriority,
+};
 
 /// Desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -16,8 +19,8 @@ pub enum Desired {
 
 /// Ownership of a VM: the node that has the right to run it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Phase {
+#[serde(rename = "Phase", rename_all = "lowercase")]
+pub enum VmOwnershipPhaseView {
     /// No node owns it.
     Stopped,
     /// One node owns it; its QEMU may still be starting.
@@ -30,8 +33,8 @@ pub enum Phase {
 
 /// Current activity of the owning node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Runtime {
+#[serde(rename = "Runtime", rename_all = "lowercase")]
+pub enum VmRunStateView {
     /// There is no QEMU for it.
     None,
     /// QEMU is being started.
@@ -90,7 +93,7 @@ pub struct VmView {
     /// Desired state.
     pub desired: Desired,
     /// Ownership of the VM.
-    pub phase: Phase,
+    pub phase: VmOwnershipPhaseView,
     /// Node that owns it.
     pub node: Option<String>,
     /// Peer in the current migration: the target while `moving`, the source while `arriving`.
@@ -100,7 +103,7 @@ pub struct VmView {
     /// Generation of its ownership, used for fencing.
     pub generation: u64,
     /// Current activity of the owning node.
-    pub runtime: Runtime,
+    pub runtime: VmRunStateView,
     /// Disk error that has paused the guest. The failed requests are kept, and repeated automatically.
     #[serde(default)]
     pub trouble: Option<String>,
@@ -167,10 +170,10 @@ pub struct VmView {
     pub hotplug: bool,
     /// Action when the guest hangs.
     #[serde(default)]
-    pub watchdog: Watchdog,
+    pub watchdog: GuestWatchdogAction,
     /// Priority among VMs that need placement on another node, or start on the same one.
     #[serde(default)]
-    pub priority: Priority,
+    pub priority: VmPlacementPriority,
     /// True if it starts automatically when its node's daemon restarts.
     pub autostart: bool,
     /// Time at which `phase` last changed.
@@ -195,10 +198,10 @@ pub struct VmView {
     pub at_risk: bool,
     /// Time spent at risk. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unprotected: Option<crate::Unprotected>,
+    pub unprotected: Option<crate::UnprotectedTimeView>,
     /// Affinity rules.
     #[serde(default)]
-    pub placement: PlaceVm,
+    pub placement: SetVmAffinity,
     /// In lockstep, limit for the delay of its output, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_latency_ms: Option<u32>,
@@ -221,7 +224,7 @@ pub struct VmView {
 
 /// Output of a VM on its serial console.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct VmLog {
+pub struct VmSerialConsoleLog {
     /// Position of the end of `bytes` in the whole output.
     pub next: u64,
     /// The output, unchanged.
@@ -268,8 +271,8 @@ pub struct TakeBack {
 
 /// Release a VM whose host is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ReleaseVm {
+#[serde(rename = "ReleaseVm", deny_unknown_fields)]
+pub struct ReleaseLostVmRequest {
     /// Name of the operator who asserts that the host is off; recorded.
     pub operator: String,
     /// Generation that the operator saw. The request is refused if it has changed since.

@@ -9,7 +9,8 @@ use serde::{
 use toml::de::{DeTable, DeValue};
 
 use crate::{
-    CreateNic, CreateVm, Firmware, PlaceVm, Priority, Protection, Watchdog, size::memory_mib, vm_spec::is_default,
+    CreateNic, CreateVm, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmPlacementPriority,
+    size::memory_mib, vm_spec::is_default,
 };
 
 /// Largest file read, in bytes.
@@ -68,9 +69,9 @@ pub struct VmSpecFile {
     /// Enable hotplug of volumes and NICs.
     pub hotplug: Option<bool>,
     /// Action when the guest hangs: `none` or `restart`.
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<GuestWatchdogAction>,
     /// Placement priority: `high`, `normal` or `low`.
-    pub priority: Option<Priority>,
+    pub priority: Option<VmPlacementPriority>,
     /// Start the VM automatically when its node's daemon restarts.
     pub autostart: Option<bool>,
     /// Start it now.
@@ -131,7 +132,7 @@ impl From<VmSpecFile> for CreateVm {
             start: file.start.unwrap_or(true),
             protection: file.protect.unwrap_or_default(),
             node: file.node,
-            placement: PlaceVm { nodes, labels, apart_from, together_with },
+            placement: SetVmAffinity { nodes, labels, apart_from, together_with },
         }
     }
 }
@@ -141,7 +142,7 @@ impl From<CreateVm> for VmSpecFile {
         fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
             (!is_default(&value)).then_some(value)
         }
-        let PlaceVm { nodes, labels, apart_from, together_with } = vm.placement;
+        let SetVmAffinity { nodes, labels, apart_from, together_with } = vm.placement;
         Self {
             name: Some(vm.name),
             memory: vm.memory_mib,
@@ -265,7 +266,10 @@ mod tests {
         .unwrap();
         assert_eq!((file.memory, file.vcpus, file.autostart, file.start), (Some(2048), Some(2), Some(false), None));
         assert_eq!((file.kernel.as_deref(), file.hotplug), (Some("/boot/vmlinuz"), Some(false)));
-        assert_eq!((file.watchdog, file.priority), (Some(Watchdog::Restart), Some(Priority::High)));
+        assert_eq!(
+            (file.watchdog, file.priority),
+            (Some(GuestWatchdogAction::Restart), Some(VmPlacementPriority::High))
+        );
         assert_eq!(file.initrd.as_deref(), Some("web.cpio.gz"), "a path stays as it is written");
         assert_eq!(file.volumes, ["root", "data"]);
         assert_eq!(file.nic.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [None, Some(9000)]);

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{PlaceVm, Protection};
+use crate::{Protection, SetVmAffinity};
 
 /// Default guest memory in MiB.
 pub const MEMORY_MIB_DEFAULT: u64 = 256;
@@ -53,8 +53,8 @@ pub enum Firmware {
 
 /// Action when a guest hangs and its watchdog expires.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Watchdog {
+#[serde(rename = "Watchdog", rename_all = "lowercase")]
+pub enum GuestWatchdogAction {
     /// The cluster takes no action.
     #[default]
     None,
@@ -64,8 +64,8 @@ pub enum Watchdog {
 
 /// Placement priority of a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Priority {
+#[serde(rename = "Priority", rename_all = "lowercase")]
+pub enum VmPlacementPriority {
     /// Before all others.
     High,
     /// Before those with a low priority.
@@ -139,10 +139,10 @@ pub struct CreateVm {
     pub hotplug: Option<bool>,
     /// Action when the guest hangs. The guest must use its watchdog.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub watchdog: Watchdog,
+    pub watchdog: GuestWatchdogAction,
     /// Priority among VMs that need placement on another node, or start on the same one.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub priority: Priority,
+    pub priority: VmPlacementPriority,
     /// Start the VM automatically when its node's daemon restarts.
     #[serde(default = "yes")]
     pub autostart: bool,
@@ -157,7 +157,7 @@ pub struct CreateVm {
     pub node: Option<String>,
     /// Affinity rules.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub placement: PlaceVm,
+    pub placement: SetVmAffinity,
 }
 
 /// Change a VM. Omitted fields stay unchanged; an empty string clears the value.
@@ -214,10 +214,10 @@ pub struct SetVm {
     pub hotplug: Option<bool>,
     /// Action when the guest hangs. The guest must use its watchdog.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<GuestWatchdogAction>,
     /// Priority among VMs that need placement on another node, or start on the same one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub priority: Option<Priority>,
+    pub priority: Option<VmPlacementPriority>,
     /// Add a screen, a pointing device and two CD-ROM drives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub screen: Option<bool>,
@@ -235,7 +235,7 @@ pub struct SetVm {
     pub windows: Option<bool>,
     /// All affinity rules. They apply to the next start or migration.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub placement: Option<PlaceVm>,
+    pub placement: Option<SetVmAffinity>,
     /// Protection mode; takes effect immediately. Changing it resets the lockstep limits to their defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,

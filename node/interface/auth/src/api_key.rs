@@ -72,7 +72,7 @@ impl FromStr for ApiKeySecret {
 
 /// A user's secret, with a pin of the cluster's HTTPS CA.
 #[derive(Debug, Clone)]
-pub struct ApiKey {
+pub struct ApiKeyWithCaPin {
     /// The part by which the cluster knows the user.
     pub secret: ApiKeySecret,
     pin: [u8; PIN_BYTES],
@@ -83,7 +83,7 @@ fn pin(certificate: &[u8]) -> [u8; PIN_BYTES] {
     std::array::from_fn(|at| hash[at])
 }
 
-impl ApiKey {
+impl ApiKeyWithCaPin {
     /// The key for a cluster whose authority has this certificate.
     #[must_use]
     pub fn new(secret: ApiKeySecret, authority: &[u8]) -> Self {
@@ -101,14 +101,14 @@ impl ApiKey {
     }
 }
 
-impl fmt::Display for ApiKey {
+impl fmt::Display for ApiKeyWithCaPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{PREFIX}{}", self.secret)?;
         hex(&self.pin, f)
     }
 }
 
-impl FromStr for ApiKey {
+impl FromStr for ApiKeyWithCaPin {
     type Err = InvalidApiKey;
 
     /// Ignores whitespace and line breaks from pasting.
@@ -126,17 +126,20 @@ mod tests {
 
     #[test]
     fn pasted_key_parses_and_malformed_keys_fail() {
-        let key = ApiKey::new(ApiKeySecret::random().unwrap(), b"authority");
+        let key = ApiKeyWithCaPin::new(ApiKeySecret::random().unwrap(), b"authority");
         let text = key.to_string();
-        let read: ApiKey = format!("\u{feff} {}\r\n{}\n", &text[..50], &text[50..]).parse().unwrap();
+        let read: ApiKeyWithCaPin = format!("\u{feff} {}\r\n{}\n", &text[..50], &text[50..]).parse().unwrap();
         assert!(read.secret.hash() == key.secret.hash() && read.pins(b"authority") && !read.pins(b"another"));
         assert!(!format!("{key:?}").contains(&key.secret.to_string()));
         for at in 0..text.len() {
-            assert!(text[..at].parse::<ApiKey>().is_err(), "cut at {at}");
+            assert!(text[..at].parse::<ApiKeyWithCaPin>().is_err(), "cut at {at}");
             for wrong in ["+", "ä", "G"] {
-                assert!([&text[..at], wrong, &text[at + 1..]].concat().parse::<ApiKey>().is_err(), "{wrong} at {at}");
+                assert!(
+                    [&text[..at], wrong, &text[at + 1..]].concat().parse::<ApiKeyWithCaPin>().is_err(),
+                    "{wrong} at {at}"
+                );
             }
         }
-        assert!(format!("{text}00").parse::<ApiKey>().is_err());
+        assert!(format!("{text}00").parse::<ApiKeyWithCaPin>().is_err());
     }
 }

@@ -10,7 +10,7 @@ use crate::https_ca::{HttpsCertificateError, HttpsSigningRequest, VALID_FOR};
 
 /// A node's HTTPS key and certificate. It is stored on disk, since the CA may be down when it is needed most.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HttpsCredential {
+pub struct HttpsServerKeyAndCert {
     pub(crate) key: Vec<u8>,
     pub(crate) certificate: Vec<u8>,
     pub(crate) authority: Vec<u8>,
@@ -19,13 +19,13 @@ pub struct HttpsCredential {
     since: u64,
 }
 
-impl fmt::Debug for HttpsCredential {
+impl fmt::Debug for HttpsServerKeyAndCert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpsCredential").field("names", &self.names).finish_non_exhaustive()
     }
 }
 
-impl HttpsCredential {
+impl HttpsServerKeyAndCert {
     /// Generates a key, and has `sign` certify it under `authority`.
     ///
     /// # Errors

@@ -11,11 +11,11 @@
 mod api_key;
 mod https_ca;
 mod https_credential;
+mod https_tls_config;
 mod revoked_certificates;
-mod tls;
 
-pub use api_key::{ApiKey, ApiKeySecret, InvalidApiKey};
+pub use api_key::{ApiKeySecret, ApiKeyWithCaPin, InvalidApiKey};
 pub use https_ca::{HttpsCa, HttpsCertificateError, HttpsSigningRequest, fingerprint, pem};
-pub use https_credential::HttpsCredential;
+pub use https_credential::HttpsServerKeyAndCert;
+pub use https_tls_config::{client_config, server_config, server_config_from_pem};
 pub use revoked_certificates::RevokedNodeCertificates;
-pub use tls::{client_config, server_config, server_config_from_pem};

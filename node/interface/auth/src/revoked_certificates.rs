@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiKey, HttpsCredential, https_ca::BACKDATED};
+use crate::{ApiKeyWithCaPin, HttpsServerKeyAndCert, https_ca::BACKDATED};
 
 /// Names of removed nodes, each with the time of its last removal in seconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,13 +27,13 @@ impl RevokedNodeCertificates {
 
     /// True if a server with this verified chain is a removed node of the key's cluster.
     #[must_use]
-    pub fn rejects(&self, key: &ApiKey, chain: &[CertificateDer<'_>]) -> bool {
+    pub fn rejects(&self, key: &ApiKeyWithCaPin, chain: &[CertificateDer<'_>]) -> bool {
         chain.iter().any(|certificate| key.pins(certificate)) && chain.first().is_some_and(|own| self.covers(own))
     }
 
     /// True if clients would refuse this credential.
     #[must_use]
-    pub fn contains(&self, credential: &HttpsCredential) -> bool {
+    pub fn contains(&self, credential: &HttpsServerKeyAndCert) -> bool {
         self.covers(&credential.certificate)
     }
 

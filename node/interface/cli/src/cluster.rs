@@ -1,12 +1,12 @@
 //! `pollux cluster`: cluster-wide commands.
 
-mod healing;
+mod ha_and_balancing;
 mod recover;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use pollux_api::{ClusterView, FailoverView, FailoversView, TokenRequest, TokenView};
+use pollux_api::{ClusterView, FailoverView, JoinTokenRequest, JoinTokenView, LastFailoversView};
 use pollux_display::vm::unprotected;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -45,13 +45,13 @@ pub(crate) enum ClusterSubcommand {
     #[command(long_about = recover::LONG_HELP)]
     Recover(recover::ClusterRecoverArgs),
     /// Pause HA: do not restart the VMs of unresponsive hosts on other nodes.
-    #[command(after_help = healing::PAUSE_HELP)]
-    PauseHealing(healing::PauseHealingArgs),
+    #[command(after_help = ha_and_balancing::PAUSE_HELP)]
+    PauseHealing(ha_and_balancing::PauseHealingArgs),
     /// Resume HA: restart the VMs of unresponsive hosts on other nodes.
-    #[command(after_help = healing::RESUME_HELP)]
-    ResumeHealing(healing::ResumeHealingArgs),
+    #[command(after_help = ha_and_balancing::RESUME_HELP)]
+    ResumeHealing(ha_and_balancing::ResumeHealingArgs),
     /// Balance VM memory across the nodes. Each run starts up to two migrations.
-    Balance(healing::BalanceArgs),
+    Balance(ha_and_balancing::BalanceArgs),
 }
 
 /// Arguments of `cluster init`.
@@ -90,9 +90,9 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result
         ClusterSubcommand::Status => context.show_read(&context.client.cluster().await?, status_text),
         ClusterSubcommand::ShareKey { with } => share_key(context, &with).await,
         ClusterSubcommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
-        ClusterSubcommand::PauseHealing(verb) => healing::pause(context, &verb).await,
-        ClusterSubcommand::ResumeHealing(verb) => healing::resume(context, &verb).await,
-        ClusterSubcommand::Balance(verb) => healing::balance(context, &verb).await,
+        ClusterSubcommand::PauseHealing(verb) => ha_and_balancing::pause(context, &verb).await,
+        ClusterSubcommand::ResumeHealing(verb) => ha_and_balancing::resume(context, &verb).await,
+        ClusterSubcommand::Balance(verb) => ha_and_balancing::balance(context, &verb).await,
     }
 }
 
@@ -123,14 +123,14 @@ fn init(format: OutputFormat, verb: &ClusterInitArgs) -> Result<(), CliError> {
 }
 
 async fn token(context: &CliContext, verb: JoinTokenArgs) -> Result<(), CliError> {
-    let request = TokenRequest { node: verb.node, ttl_s: verb.ttl.as_secs(), witness: verb.witness };
+    let request = JoinTokenRequest { node: verb.node, ttl_s: verb.ttl.as_secs(), witness: verb.witness };
     let token = context.client.create_token(&request).await?;
     if context.format == OutputFormat::Table {
         // Standard output holds only the token, so that `$(pollux cluster token --node n2)` works.
         let (role, ttl) = (if token.witness { "witness" } else { "node" }, request.ttl_s.saturating_mul(1000));
         note(&format!("join token for {role} {}, one use within {}:", token.node, format_ms(ttl)));
     }
-    show(context.format, &token, |token: &TokenView| format!("{}\n", token.token))
+    show(context.format, &token, |token: &JoinTokenView| format!("{}\n", token.token))
 }
 
 async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
@@ -213,7 +213,7 @@ fn status_text(cluster: &ClusterView) -> String {
 }
 
 /// The last failover of each kind, with its age and the length of the outage.
-fn last_failovers(FailoversView { lockstep, restart }: &FailoversView, now: u64) -> String {
+fn last_failovers(LastFailoversView { lockstep, restart }: &LastFailoversView, now: u64) -> String {
     let describe = |last: &Option<FailoverView>| match last {
         Some(last) => format!("{} ago, {} ({})", age(now, last.at), format_outage(last.outage_ms), last.vm),
         None => "never".to_owned(),
@@ -224,9 +224,9 @@ fn last_failovers(FailoversView { lockstep, restart }: &FailoversView, now: u64)
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use pollux_api::{Health, NodeView, Problem};
+    use pollux_api::{NodeHealthView, NodeView, Problem};
 
-    fn node(name: &str, health: Health, silent_ms: u64) -> NodeView {
+    fn node(name: &str, health: NodeHealthView, silent_ms: u64) -> NodeView {
         NodeView {
             name: name.into(),
             address: format!("192.0.2.1{}:7700", name.trim_start_matches('n')),
@@ -240,12 +240,12 @@ pub(crate) mod tests {
 
     #[test]
     fn status_warns_about_witness_as_leader() {
-        let witness = |leader| NodeView { witness: true, leader, ..node("w3", Health::Alive, 90) };
+        let witness = |leader| NodeView { witness: true, leader, ..node("w3", NodeHealthView::Alive, 90) };
         let cluster = |nodes| ClusterView { nodes, problems: Vec::new(), ..degraded_cluster() };
-        let text = status_text(&cluster(vec![node("n1", Health::Alive, 0), witness(false)]));
+        let text = status_text(&cluster(vec![node("n1", NodeHealthView::Alive, 0), witness(false)]));
         assert!(text.contains("  witness  ") && !text.contains("w3 is the leader"), "{text}");
         assert!(text.contains("a two-node cluster cannot survive a node failure"), "{text}");
-        let text = status_text(&cluster(vec![node("n2", Health::Alive, 0), witness(true)]));
+        let text = status_text(&cluster(vec![node("n2", NodeHealthView::Alive, 0), witness(true)]));
         assert!(text.contains("witness w3 is the leader"), "{text}");
     }
 
@@ -262,7 +262,11 @@ pub(crate) mod tests {
             touched_ms: Some(80),
             level: 1,
             applied: 512,
-            nodes: vec![node("n1", Health::Alive, 0), node("n2", Health::Alive, 120), node("n3", Health::Down, 95_000)],
+            nodes: vec![
+                node("n1", NodeHealthView::Alive, 0),
+                node("n2", NodeHealthView::Alive, 120),
+                node("n3", NodeHealthView::Down, 95_000),
+            ],
             vms: 2,
             vms_running: 1,
             cannot_restart: Vec::new(),
@@ -271,7 +275,7 @@ pub(crate) mod tests {
                 "node n3 has been silent for 1m35s",
                 "see whether its host and its daemon run",
             )],
-            failovers: FailoversView::default(),
+            failovers: LastFailoversView::default(),
             unprotected: None,
         }
     }
@@ -289,7 +293,7 @@ pub(crate) mod tests {
             started_ms: 5,
             heard_ms: Some(174),
         };
-        let failovers = FailoversView { lockstep: Some(lockstep), restart: None };
+        let failovers = LastFailoversView { lockstep: Some(lockstep), restart: None };
         let text = last_failovers(&failovers, 3 * 86_400_000 + 1_000);
         assert_eq!(text, "last proven: lockstep 3d00h ago, 1.2s (web); restart never");
         assert_eq!([586, 59_999, 94_000].map(format_outage), ["586ms", "59.9s", "1m34s"]);

@@ -6,14 +6,14 @@ const LINE_MODE_FEEDS: u8 = 2;
 /// State of the guest's screen, derived from its output.
 #[derive(Debug, Default)]
 pub(crate) struct FullscreenDetector {
-    state: EscapeSequenceState,
+    state: AnsiOutputParserState,
     is_fullscreen: bool,
     lines: u8,
 }
 
 /// Position of the output within a terminal's control sequence.
 #[derive(Debug, Default)]
-enum EscapeSequenceState {
+enum AnsiOutputParserState {
     #[default]
     Text,
     Escape,
@@ -33,22 +33,22 @@ impl FullscreenDetector {
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.state = match (std::mem::take(&mut self.state), *byte) {
-                (_, 0x1B) => EscapeSequenceState::Escape,
-                (EscapeSequenceState::Escape, b'[') => EscapeSequenceState::Sequence(Vec::new()),
-                (EscapeSequenceState::Sequence(sequence), end @ 0x40..=0x7E) => {
+                (_, 0x1B) => AnsiOutputParserState::Escape,
+                (AnsiOutputParserState::Escape, b'[') => AnsiOutputParserState::Sequence(Vec::new()),
+                (AnsiOutputParserState::Sequence(sequence), end @ 0x40..=0x7E) => {
                     self.sequence(&sequence, end);
-                    EscapeSequenceState::Text
+                    AnsiOutputParserState::Text
                 }
-                (EscapeSequenceState::Sequence(mut sequence), byte) if sequence.len() < SEQUENCE_MAX => {
+                (AnsiOutputParserState::Sequence(mut sequence), byte) if sequence.len() < SEQUENCE_MAX => {
                     sequence.push(byte);
-                    EscapeSequenceState::Sequence(sequence)
+                    AnsiOutputParserState::Sequence(sequence)
                 }
-                (EscapeSequenceState::Text, b'\n') => {
+                (AnsiOutputParserState::Text, b'\n') => {
                     self.lines = self.lines.saturating_add(1);
                     self.is_fullscreen &= self.lines < LINE_MODE_FEEDS;
-                    EscapeSequenceState::Text
+                    AnsiOutputParserState::Text
                 }
-                _ => EscapeSequenceState::Text,
+                _ => AnsiOutputParserState::Text,
             };
         }
     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, RejectionCounts};
+use pollux_api::{NodeHealthView, NodeRole, NodeView, RaftLogStatusView, RejectionCounts, SetNodeLabelsRequest};
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -170,7 +170,7 @@ fn token_from_stdin() -> Result<String, CliError> {
 
 async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
     crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
-    let labelled = context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await;
+    let labelled = context.client.label_node(&verb.name, &SetNodeLabelsRequest { labels: verb.labels }).await;
     let node = suggest::or_similar_node(&context.client, &verb.name, labelled).await?;
     show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node)))
 }
@@ -189,21 +189,21 @@ fn takes_vms(node: &NodeView) -> String {
     }
 }
 
-pub(crate) fn health(health: Health) -> &'static str {
+pub(crate) fn health(health: NodeHealthView) -> &'static str {
     match health {
-        Health::Alive => "alive",
-        Health::Suspect => "suspect",
-        Health::Down => "down",
-        Health::Unknown => "unknown",
+        NodeHealthView::Alive => "alive",
+        NodeHealthView::Suspect => "suspect",
+        NodeHealthView::Down => "down",
+        NodeHealthView::Unknown => "unknown",
     }
 }
 
 fn log(node: &NodeView) -> String {
     match node.log {
-        LogState::Ok => "ok".to_owned(),
-        LogState::Low => format!("low on space: {}", node.log_trouble),
-        LogState::Failed => format!("cannot be written: {}", node.log_trouble),
-        LogState::Unknown => "unknown".to_owned(),
+        RaftLogStatusView::Ok => "ok".to_owned(),
+        RaftLogStatusView::Low => format!("low on space: {}", node.log_trouble),
+        RaftLogStatusView::Failed => format!("cannot be written: {}", node.log_trouble),
+        RaftLogStatusView::Unknown => "unknown".to_owned(),
     }
 }
 
@@ -236,7 +236,7 @@ pub(crate) fn node_table(nodes: &[NodeView]) -> String {
         [
             node.name.clone(),
             match (node.log, &node.drain) {
-                (LogState::Failed, _) => "log failed".to_owned(),
+                (RaftLogStatusView::Failed, _) => "log failed".to_owned(),
                 (_, Some(_)) => format!("{}, drained", health(node.health)),
                 (_, None) => health(node.health).to_owned(),
             },

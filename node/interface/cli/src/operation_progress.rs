@@ -1,6 +1,6 @@
 //! Follows an operation to its end: a progress bar on a terminal, otherwise one line per phase.
 //!
-//! The displayed [`MigrationProgress`] never goes backwards, although its input may: a new round has more pages left
+//! The displayed [`OperationProgressDisplay`] never goes backwards, although its input may: a new round has more pages left
 //! than the end of the last, and another node may return an older view. The operation runs whether or not anyone
 //! follows it.
 
@@ -9,7 +9,7 @@ mod drain;
 use std::io::{self, IsTerminal};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use pollux_api::{OperationKind, OperationResult, OperationView, PauseView, ProgressView};
+use pollux_api::{DowntimeBreakdownView, OperationKind, OperationResult, OperationView, ProgressView};
 use pollux_http::client::ApiClient;
 
 use super::{
@@ -29,7 +29,7 @@ const VOLUME_PHASES: usize = 2;
 
 /// Progress of an operation, as shown.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct MigrationProgress {
+struct OperationProgressDisplay {
     /// Index in [`PHASES`]; `None`: no progress has been reported yet.
     phase: Option<usize>,
     round: u32,
@@ -38,7 +38,7 @@ struct MigrationProgress {
     thousandths: u64,
 }
 
-impl MigrationProgress {
+impl OperationProgressDisplay {
     /// Merges a progress report. Returns true if a new phase began.
     fn update(&mut self, latest: &ProgressView) -> bool {
         let phase = PHASES.iter().position(|&phase| phase == latest.phase).or(self.phase);
@@ -152,7 +152,7 @@ async fn wait_for_end(
     first: OperationView,
     bar: Option<&ProgressBar>,
 ) -> Result<OperationView, CliError> {
-    let (id, mut progress, mut seen) = (first.id.clone(), MigrationProgress::default(), None);
+    let (id, mut progress, mut seen) = (first.id.clone(), OperationProgressDisplay::default(), None);
     let poll = async |wait| client.operation_after(&id, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let check = |now: &OperationView| {
         let entered = now.progress.as_ref().is_some_and(|latest| progress.update(latest));
@@ -240,7 +240,7 @@ pub(crate) fn success_text(operation: &OperationView) -> String {
 }
 
 /// Phases of a pause. Phases joined by a bar overlap.
-pub(crate) fn pause_breakdown(parts: &PauseView) -> String {
+pub(crate) fn pause_breakdown(parts: &DowntimeBreakdownView) -> String {
     let ms = |us: u32| format!("{}.{}", us / 1000, us % 1000 / 100);
     if (parts.stop_us, parts.save_us, parts.commit_us) == (0, 0, 0) && parts.load_us > 0 {
         // A lockstep migration, which only measures the load.
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn progress_never_goes_backwards() {
-        let mut shown = MigrationProgress::default();
+        let mut shown = OperationProgressDisplay::default();
         assert!(shown.update(&report("copying", 1, 900 * PAGE_BYTES, 100)), "a phase begins");
         assert_eq!((shown.phase_name(), shown.thousandths), ("copying", 900));
 
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn volumes_come_first_and_are_not_counted_as_memory() {
-        let mut shown = MigrationProgress::default();
+        let mut shown = OperationProgressDisplay::default();
         let first = report("mirroring", 0, 0, 1000);
         assert!(shown.update(&first), "a phase begins");
         assert_eq!(shown.text(&first), "mirroring volumes  0 B copied, 3.9 MiB left");
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn the_line_beside_the_bar_says_what_matters() {
-        let mut shown = MigrationProgress::default();
+        let mut shown = OperationProgressDisplay::default();
         let mut latest = report("copying", 2, 300 << 20, 4000);
         latest.wire_bytes = 80 << 20;
         latest.mib_per_s = 412.4;

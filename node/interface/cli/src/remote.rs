@@ -8,8 +8,8 @@ use std::{
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use pollux_api::BeginUpload;
-use pollux_auth::{ApiKey, RevokedNodeCertificates};
+use pollux_api::ReserveUploadRequest;
+use pollux_auth::{ApiKeyWithCaPin, RevokedNodeCertificates};
 use pollux_http::{
     client::{ApiClient, update_revocations},
     remote_cluster::{NodeUrl, RemoteCluster},
@@ -58,7 +58,7 @@ impl RemoteClusterArgs {
                 (source, text)
             }
         };
-        let key = text.parse::<ApiKey>().map_err(|error| wrong(&source, CliError::invalid(error)))?;
+        let key = text.parse::<ApiKeyWithCaPin>().map_err(|error| wrong(&source, CliError::invalid(error)))?;
         let file = xdg_dir("XDG_STATE_HOME", ".local/state").join(format!("pollux/revoked-{}.json", key.cluster()));
         let known: RevokedNodeCertificates =
             fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
@@ -97,7 +97,7 @@ pub(crate) async fn upload_if_remote(client: &ApiClient, path: String) -> Result
     let file = tokio::fs::File::open(&path).await.map_err(read_error)?;
     let size_bytes = file.metadata().await.map_err(read_error)?.len();
     let name = Path::new(&path).file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let upload = client.begin_upload(&BeginUpload { name, size_bytes }).await?;
+    let upload = client.begin_upload(&ReserveUploadRequest { name, size_bytes }).await?;
     let bar = ProgressBar::new(size_bytes).with_message(path.clone());
     let style = ProgressStyle::with_template("sending {msg} {wide_bar} {bytes} of {total_bytes}");
     bar.set_style(style.map_err(|error| CliError::new(CliExit::Internal, error.to_string()))?);

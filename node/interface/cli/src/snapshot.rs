@@ -1,7 +1,7 @@
 //! `pollux snapshot`: point-in-time copies of disks, for rollback or cloning.
 
 use clap::{Args, Subcommand};
-use pollux_api::{CloneSnapshot, ClonedView, ErrorKind, SnapshotRef, SnapshotView};
+use pollux_api::{CloneSnapshot, ErrorKind, SnapshotCloneResultView, SnapshotRef, SnapshotView};
 
 use super::{
     CliContext,
@@ -184,7 +184,7 @@ fn created_text(of: &SnapshotOwnerArgs, taken: &SnapshotView) -> String {
     format!("snapshot {} of {} is taken{how}\n", taken.name, of.describe())
 }
 
-fn cloned_text(of: &str, cloned: &ClonedView) -> String {
+fn cloned_text(of: &str, cloned: &SnapshotCloneResultView) -> String {
     let volumes = cloned.volumes.join(", ");
     let Some(vm) = &cloned.vm else { return format!("volume {volumes} is created\n") };
     let guest = if cloned.own_identity {
@@ -226,7 +226,7 @@ mod tests {
         let cloned = |vm: Option<&str>, own_identity| {
             let volumes = vec!["copy".to_owned(), "copy-seed".to_owned()];
             let left_out = if own_identity { vec!["packages".to_owned(), "runcmd".to_owned()] } else { Vec::new() };
-            cloned_text("web", &ClonedView { vm: vm.map(str::to_owned), volumes, own_identity, left_out })
+            cloned_text("web", &SnapshotCloneResultView { vm: vm.map(str::to_owned), volumes, own_identity, left_out })
         };
         let new = cloned(Some("copy"), true);
         assert!(new.ends_with("Omitted from the cloud-init configuration of web: packages, runcmd\n"));

@@ -9,7 +9,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ClusterView, OperationView, Phase, Runtime, Usage, UsageView, VmView, VolumeHealth, VolumeView,
+    ApiError, ClusterView, OperationView, ResourceUsageSample, UsageView, VmOwnershipPhaseView, VmRunStateView, VmView,
+    VolumeHealth, VolumeView,
 };
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time};
@@ -51,7 +52,7 @@ pub(crate) struct TopArgs {
 
 /// The data of one refresh.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterOverview {
+pub(crate) struct TopRefreshData {
     cluster: ClusterView,
     vms: Vec<VmView>,
     volumes: Vec<VolumeView>,
@@ -95,14 +96,14 @@ async fn watch(context: &CliContext, every: Duration, typed: &mut mpsc::Receiver
     }
 }
 
-async fn fetch_overview(context: &CliContext) -> Result<ClusterOverview, ApiError> {
+async fn fetch_overview(context: &CliContext) -> Result<TopRefreshData, ApiError> {
     // Must work without a quorum, when it is needed most.
     let client = &context.client.clone().stale();
     // An older daemon has none.
     let usage = async { Ok(client.usage().await.unwrap_or_default()) };
     let (cluster, vms, volumes, operations, usage) =
         tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations(), usage)?;
-    Ok(ClusterOverview { cluster, vms, volumes, operations, usage })
+    Ok(TopRefreshData { cluster, vms, volumes, operations, usage })
 }
 
 fn height() -> usize {
@@ -114,8 +115,8 @@ fn fit_height(text: &str, height: usize) -> String {
     text.lines().take(height.saturating_sub(1)).flat_map(|line| [line, "\r\n"]).collect()
 }
 
-fn frame(overview: &ClusterOverview, now: u64) -> String {
-    let ClusterOverview { cluster, vms, volumes, operations, usage } = overview;
+fn frame(overview: &TopRefreshData, now: u64) -> String {
+    let TopRefreshData { cluster, vms, volumes, operations, usage } = overview;
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let old = cluster.touched_ms.filter(|ms| *ms > STALE_AFTER_MS).map(|ms| format!("AS OF {} AGO: ", format_ms(ms)));
     let old = old.unwrap_or_default();
@@ -157,7 +158,9 @@ fn frame(overview: &ClusterOverview, now: u64) -> String {
 
     // VMs with problems first.
     let mut all: Vec<&VmView> = vms.iter().collect();
-    all.sort_by_key(|vm| (vm.runtime == Runtime::Running && !vm.at_risk, vm.phase == Phase::Stopped, &vm.name));
+    all.sort_by_key(|vm| {
+        (vm.runtime == VmRunStateView::Running && !vm.at_risk, vm.phase == VmOwnershipPhaseView::Stopped, &vm.name)
+    });
     let rows = all.iter().map(|vm| {
         let [busy, used, disk, wait, net] = usage_cells(usage.vms.get(&vm.name));
         let (time, cpus) = (time_in_state(vm, now).unwrap_or_default(), vm.vcpus.to_string());
@@ -170,7 +173,7 @@ fn frame(overview: &ClusterOverview, now: u64) -> String {
 }
 
 /// CPU, memory, disk throughput, disk latency and network.
-fn usage_cells(usage: Option<&Usage>) -> [String; 5] {
+fn usage_cells(usage: Option<&ResourceUsageSample>) -> [String; 5] {
     let Some(usage) = usage else { return Default::default() };
     [
         format!("{:.0} %", usage.cpu_percent),
@@ -255,7 +258,7 @@ mod tests {
             comparison: None,
         };
         let db = VmView { name: "db".into(), since: NOW - 7_200_000, secondary: Some(secondary), ..web() };
-        let lost = VmView { since: NOW - 5_000, runtime: Runtime::Unknown, node: Some("n2".into()), ..web() };
+        let lost = VmView { since: NOW - 5_000, runtime: VmRunStateView::Unknown, node: Some("n2".into()), ..web() };
         let progress = ProgressView {
             phase: "copying".into(),
             sent_bytes: 3 << 30,
@@ -264,18 +267,18 @@ mod tests {
             dirty_pages_per_s: 2_560,
             ..ProgressView::default()
         };
-        let used = Usage {
+        let used = ResourceUsageSample {
             cpu_percent: 12.4,
             memory_bytes: 200 << 20,
             read_bytes_per_s: 1 << 20,
             written_bytes_per_s: 2 << 20,
             wait_us: Some(1_250),
             sent_bytes_per_s: 900,
-            ..Usage::default()
+            ..ResourceUsageSample::default()
         };
         let down = Problem::new(ProblemCode::NodeDown, "node n2 is down: nothing heard from it for 40 s", "");
         let data = api_views::volume("data", &["n1:fast", "n2:fast"]);
-        let overview = ClusterOverview {
+        let overview = TopRefreshData {
             usage: UsageView { nodes: [("n1".into(), used)].into(), vms: [("db".into(), used)].into() },
             cluster: ClusterView { nodes: vec![node("n1"), node("n2")], problems: vec![down], ..degraded_cluster() },
             vms: vec![db, lost],

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use pollux_api::{AccessView, AddUser, KeyView, SetUser, UserRole, UserView};
+use pollux_api::{AddUser, IssuedUserKeyView, RemoteAccessView, SetUserRole, UserRole, UserView};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -96,7 +96,7 @@ pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<()
         UserSubcommand::Key { name } => show_key(context, &client.replace_key(&name).await?).await,
         UserSubcommand::List => show(format, &client.users().await?, |users| user_table(users)),
         UserSubcommand::Set { name, role } => {
-            let user = client.set_user(&name, &SetUser { role: role.into() }).await?;
+            let user = client.set_user(&name, &SetUserRole { role: role.into() }).await?;
             show(format, &user, |user| format!("user {name} is {} now\n", user.role))
         }
         UserSubcommand::Remove { name } => {
@@ -120,7 +120,7 @@ fn user_table(users: &[UserView]) -> String {
     table(["USER", "ROLE", "KEY SINCE"], &[], users.iter().map(row))
 }
 
-fn ports(access: &AccessView) -> String {
+fn ports(access: &RemoteAccessView) -> String {
     let rows = access.ports.iter().map(|port| {
         let closed = || format!("closed: {}", port.shut.as_deref().unwrap_or_default());
         [port.node.clone(), port.url.clone().unwrap_or_else(closed)]
@@ -131,8 +131,8 @@ fn ports(access: &AccessView) -> String {
 }
 
 /// Prints the key first, so that no later failure can lose it.
-async fn show_key(context: &CliContext, created: &KeyView) -> Result<(), CliError> {
-    show(context.format, created, |KeyView { user, key }| {
+async fn show_key(context: &CliContext, created: &IssuedUserKeyView) -> Result<(), CliError> {
+    show(context.format, created, |IssuedUserKeyView { user, key }| {
         let account = list([("user", user.name.clone()), ("role", user.role.to_string())]);
         format!("{account}\nThe key, which is not shown again:\n{key}\n")
     })?;

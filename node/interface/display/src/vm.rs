@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use pollux_api::{
-    Desired, LockstepCost, NicView, Phase, Protection, Runtime, SecondaryView, SetVm, Unprotected, VmView, Watchdog,
+    Desired, GuestWatchdogAction, LockstepCost, NicView, Protection, SecondaryView, SetVm, UnprotectedTimeView,
+    VmOwnershipPhaseView, VmRunStateView, VmView,
 };
 
 use crate::units::{age, bytes, mib};
@@ -18,35 +19,35 @@ pub const WINDOWS: &str = "a local-time clock, and Hyper-V enlightenments under 
 pub fn state(vm: &VmView) -> String {
     let peer = vm.peer.as_deref().unwrap_or("another node");
     match (vm.phase, vm.runtime) {
-        (Phase::Stopped, _) if vm.desired == Desired::Running && vm.failed_starts > 0 => {
+        (VmOwnershipPhaseView::Stopped, _) if vm.desired == Desired::Running && vm.failed_starts > 0 => {
             format!("fails to start ({}x)", vm.failed_starts)
         }
-        (Phase::Stopped, _) if vm.desired == Desired::Running => "to be started".to_owned(),
-        (Phase::Stopped, _) => "stopped".to_owned(),
-        (Phase::Moving, Runtime::Saving) => format!("switching to {peer}"),
-        (Phase::Moving, _) => format!("migrating to {peer}"),
-        (Phase::Arriving, _) => format!("arriving from {peer}"),
-        (Phase::Running, _) if vm.desired == Desired::Stopped => "stopping".to_owned(),
-        (Phase::Running, _) if vm.restarting => "restarting".to_owned(),
-        (Phase::Running, _) => runtime(vm.runtime).to_owned(),
+        (VmOwnershipPhaseView::Stopped, _) if vm.desired == Desired::Running => "to be started".to_owned(),
+        (VmOwnershipPhaseView::Stopped, _) => "stopped".to_owned(),
+        (VmOwnershipPhaseView::Moving, VmRunStateView::Saving) => format!("switching to {peer}"),
+        (VmOwnershipPhaseView::Moving, _) => format!("migrating to {peer}"),
+        (VmOwnershipPhaseView::Arriving, _) => format!("arriving from {peer}"),
+        (VmOwnershipPhaseView::Running, _) if vm.desired == Desired::Stopped => "stopping".to_owned(),
+        (VmOwnershipPhaseView::Running, _) if vm.restarting => "restarting".to_owned(),
+        (VmOwnershipPhaseView::Running, _) => runtime(vm.runtime).to_owned(),
     }
 }
 
 /// The activity of its node.
 #[must_use]
-pub fn runtime(runtime: Runtime) -> &'static str {
+pub fn runtime(runtime: VmRunStateView) -> &'static str {
     match runtime {
-        Runtime::None => "no QEMU yet",
-        Runtime::Starting => "starting",
-        Runtime::Running => "running",
-        Runtime::Paused => "paused",
-        Runtime::Waiting => "waiting for its lease",
-        Runtime::Sending => "sending",
-        Runtime::Saving => "saving",
-        Runtime::Receiving => "receiving",
-        Runtime::Stopping => "stopping",
-        Runtime::Fenced => "fenced",
-        Runtime::Unknown => "unknown",
+        VmRunStateView::None => "no QEMU yet",
+        VmRunStateView::Starting => "starting",
+        VmRunStateView::Running => "running",
+        VmRunStateView::Paused => "paused",
+        VmRunStateView::Waiting => "waiting for its lease",
+        VmRunStateView::Sending => "sending",
+        VmRunStateView::Saving => "saving",
+        VmRunStateView::Receiving => "receiving",
+        VmRunStateView::Stopping => "stopping",
+        VmRunStateView::Fenced => "fenced",
+        VmRunStateView::Unknown => "unknown",
     }
 }
 
@@ -55,8 +56,10 @@ pub fn runtime(runtime: Runtime) -> &'static str {
 #[must_use]
 pub fn time_in_state(vm: &VmView, now: u64) -> Option<String> {
     let is_known = match vm.phase {
-        Phase::Stopped | Phase::Moving | Phase::Arriving => true,
-        Phase::Running => vm.runtime == Runtime::Running && vm.desired == Desired::Running && !vm.restarting,
+        VmOwnershipPhaseView::Stopped | VmOwnershipPhaseView::Moving | VmOwnershipPhaseView::Arriving => true,
+        VmOwnershipPhaseView::Running => {
+            vm.runtime == VmRunStateView::Running && vm.desired == Desired::Running && !vm.restarting
+        }
     };
     is_known.then(|| age(now, vm.since))
 }
@@ -105,8 +108,8 @@ pub fn protection(vm: &VmView, now: u64) -> String {
         Some(SecondaryView { node, protects: false, since, .. }) => {
             format!("lockstep: NOT YET, copying to {node} for {}", age(now, *since))
         }
-        None if vm.phase == Phase::Stopped => "lockstep, once it runs".to_owned(),
-        None if vm.phase != Phase::Running => {
+        None if vm.phase == VmOwnershipPhaseView::Stopped => "lockstep, once it runs".to_owned(),
+        None if vm.phase != VmOwnershipPhaseView::Running => {
             "lockstep: NOT NOW, it gets a new secondary after its migration".to_owned()
         }
         None => "lockstep: NOT NOW, it has no secondary; see `pollux vm why` and `pollux events`".to_owned(),
@@ -115,7 +118,7 @@ pub fn protection(vm: &VmView, now: u64) -> String {
 
 /// Time without protection.
 #[must_use]
-pub fn unprotected(Unprotected { today_ms, total_ms }: Unprotected) -> String {
+pub fn unprotected(UnprotectedTimeView { today_ms, total_ms }: UnprotectedTimeView) -> String {
     let time = |ms: u64| match ms {
         0..60_000 => format!("{:.1} s", Duration::from_millis(ms).as_secs_f64()),
         _ => humantime::format_duration(Duration::from_secs(ms / 1_000)).to_string(),
@@ -174,8 +177,8 @@ pub fn pending_changes(next: &SetVm) -> String {
         next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
         screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
         watchdog.map(|watchdog| match watchdog {
-            Watchdog::None => "no watchdog".to_owned(),
-            Watchdog::Restart => "a watchdog".to_owned(),
+            GuestWatchdogAction::None => "no watchdog".to_owned(),
+            GuestWatchdogAction::Restart => "a watchdog".to_owned(),
         }),
     ];
     all.into_iter().flatten().collect::<Vec<_>>().join(", ")

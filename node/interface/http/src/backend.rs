@@ -2,7 +2,7 @@
 
 use axum::body::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
-use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::ConsoleStartPosition};
+use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmSerialConsoleLog, console::ConsoleStartPosition};
 use tokio::sync::watch;
 
 use super::{
@@ -70,7 +70,7 @@ pub trait ApiBackend: Verbs {
 
     /// The VM's serial console output, starting at `from` or the oldest retained byte (the last 64 KiB). A `from`
     /// beyond the end means that the log restarted, and returns all of it.
-    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>>;
+    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmSerialConsoleLog, ApiError>>;
 
     /// Attaches to the VM's serial console ([`super::console`]) until either side closes.
     fn console<'a>(
@@ -87,7 +87,7 @@ pub trait ApiBackend: Verbs {
         &'a self,
         id: &'a str,
         content: BoxStream<'static, std::io::Result<Bytes>>,
-    ) -> BoxFuture<'a, Result<UploadView, ApiError>>;
+    ) -> BoxFuture<'a, Result<UploadedFileView, ApiError>>;
 
     /// The user whose key has this hash, as far as this node knows.
     fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView>;

@@ -21,7 +21,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pollux_api::{
     AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
-    RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
+    RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmSerialConsoleLog, WAIT_MS_MAX,
     console::{ConsoleFrame, ConsoleStartPosition, PROTOCOL},
     request_codec::segment,
 };
@@ -79,7 +79,7 @@ pub struct ETagged<T> {
     tag: Option<header::HeaderValue>,
 }
 
-struct ApiRequest {
+struct HttpClientRequest {
     method: Method,
     path: String,
     body: Vec<u8>,
@@ -88,7 +88,7 @@ struct ApiRequest {
     wait: Duration,
 }
 
-impl ApiRequest {
+impl HttpClientRequest {
     fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), body: Vec::new(), tag: None, wait: Duration::ZERO }
     }
@@ -121,7 +121,7 @@ macro_rules! after {
             seen: Option<&ETagged<$answer>>,
             wait: Duration,
         ) -> Result<ETagged<$answer>, ApiError> {
-            self.long_poll(ApiRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
+            self.long_poll(HttpClientRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
         }
     };
 }
@@ -135,8 +135,8 @@ macro_rules! calls {
         impl ApiClient { $($(
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
-                let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
-                let call = ApiRequest { wait: crate::dispatch::ApiCallSemantics::$role.extra_time(), ..call };
+                let call = HttpClientRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let call = HttpClientRequest { wait: crate::dispatch::ApiCallSemantics::$role.extra_time(), ..call };
                 parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
@@ -197,7 +197,7 @@ impl ApiClient {
     /// As [`Self::cluster`].
     pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
         let path = after.map_or_else(|| "/v1/events".to_owned(), |after| format!("/v1/events?after={after}"));
-        parse(&self.call(ApiRequest::new(Method::GET, path).waiting(wait)).await?)
+        parse(&self.call(HttpClientRequest::new(Method::GET, path).waiting(wait)).await?)
     }
 
     /// Deletes a stopped VM.
@@ -205,7 +205,7 @@ impl ApiClient {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
-        parse(&self.call(ApiRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+        parse(&self.call(HttpClientRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
     }
 
     /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
@@ -215,7 +215,7 @@ impl ApiClient {
     pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
         let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
         let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
-        parse(&self.call(ApiRequest::new(Method::DELETE, path)).await?)
+        parse(&self.call(HttpClientRequest::new(Method::DELETE, path)).await?)
     }
 
     /// Deletes a volume.
@@ -223,7 +223,7 @@ impl ApiClient {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_volume(&self, name: &str, request: &DeleteVolume) -> Result<VolumeView, ApiError> {
-        let call = ApiRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
+        let call = HttpClientRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
         parse(&self.call(call).await?)
     }
 
@@ -231,12 +231,12 @@ impl ApiClient {
     ///
     /// # Errors
     /// As [`Self::cluster`].
-    pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmLog, ApiError> {
-        let call = ApiRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
+    pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmSerialConsoleLog, ApiError> {
+        let call = HttpClientRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
         let reply = self.call(call.waiting(wait)).await?;
         let next = reply.headers.get(LOG_NEXT_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let next = next.ok_or_else(|| malformed_response(&format!("no {LOG_NEXT_HEADER} header")))?;
-        Ok(VmLog { next, bytes: reply.body.to_vec() })
+        Ok(VmSerialConsoleLog { next, bytes: reply.body.to_vec() })
     }
 
     /// Attaches to a VM's serial console.
@@ -279,9 +279,9 @@ impl ApiClient {
     /// As [`Self::cluster`].
     pub async fn fill_upload(
         &self,
-        upload: &UploadView,
+        upload: &UploadedFileView,
         content: impl AsyncRead + Send + 'static,
-    ) -> Result<UploadView, ApiError> {
+    ) -> Result<UploadedFileView, ApiError> {
         let (path, stream) = (format!("/v1/uploads/{}", segment(&upload.id)), self.connect().await?);
         let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
         let request = with_body(request, &path, Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)))?;
@@ -294,19 +294,19 @@ impl ApiClient {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn metrics(&self) -> Result<String, ApiError> {
-        let reply = self.call(ApiRequest::new(Method::GET, "/metrics")).await?;
+        let reply = self.call(HttpClientRequest::new(Method::GET, "/metrics")).await?;
         String::from_utf8(reply.body.to_vec()).map_err(|error| malformed_response(&error.to_string()))
     }
 
     /// Long-polls until the view differs from `seen` or `wait` expires.
     async fn long_poll<T: DeserializeOwned + Clone>(
         &self,
-        call: ApiRequest,
+        call: HttpClientRequest,
         seen: Option<&ETagged<T>>,
         wait: Duration,
     ) -> Result<ETagged<T>, ApiError> {
         let tag = seen.and_then(|seen| seen.tag.clone());
-        let reply = self.call(ApiRequest { tag, ..call.waiting(wait) }).await?;
+        let reply = self.call(HttpClientRequest { tag, ..call.waiting(wait) }).await?;
         match seen {
             Some(seen) if reply.status == StatusCode::NOT_MODIFIED => Ok(seen.clone()),
             _ => Ok(ETagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
@@ -314,13 +314,13 @@ impl ApiClient {
     }
 
     /// Sends one request. Boxed, because each call's future would otherwise contain a whole HTTP connection.
-    fn call(&self, call: ApiRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
+    fn call(&self, call: HttpClientRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
         Box::pin(self.send(call))
     }
 
     /// Sends a request, and converts an error response into the error in its body.
-    async fn send(&self, call: ApiRequest) -> Result<ApiResponse, ApiError> {
-        let ApiRequest { method, path, body, tag, wait } = call;
+    async fn send(&self, call: HttpClientRequest) -> Result<ApiResponse, ApiError> {
+        let HttpClientRequest { method, path, body, tag, wait } = call;
         let is_write = method != Method::GET;
         let is_stale = self.stale && !is_write;
         let path = if is_stale { with_query(&path, "stale=true") } else { path };

@@ -17,7 +17,7 @@ macro_rules! verbs {
             "The cluster, its nodes, its VMs and their operations."
             Cluster {
                 Viewer LocalRead GET "/v1/cluster" cluster() -> ClusterView, "State of the cluster, with its nodes and problems";
-                Admin Create POST "/v1/tokens" create_token(): TokenRequest -> TokenView, "Create a join token for a host";
+                Admin Create POST "/v1/tokens" create_token(): JoinTokenRequest -> JoinTokenView, "Create a join token for a host";
                 Viewer Read GET "/v1/nodes" nodes() -> Vec<NodeView>, "All nodes";
                 Viewer Read GET "/v1/nodes/{name}" node(name) -> NodeView, "One node";
                 Admin Write POST "/v1/nodes/{name}/remove" remove_node(name): RemoveNode -> RemovedView, "Remove a node permanently";
@@ -28,14 +28,14 @@ macro_rules! verbs {
                 Operator Start POST "/v1/vms/{name}/stop" stop_vm(name): StopVm -> VmView, "Stop a VM";
                 Operator Start POST "/v1/vms/{name}/migrate" migrate_vm(name): MigrateVm -> OperationView, "Live-migrate a VM";
                 Operator Query POST "/v1/vms/{name}/preflight" preflight_vm(name): Preflight -> PreflightView, "Dry run of a migration";
-                Operator Write POST "/v1/vms/{name}/protect" protect_vm(name): ProtectVm -> VmView, "Set the protection of a VM";
+                Operator Write POST "/v1/vms/{name}/protect" protect_vm(name): SetVmProtectionRequest -> VmView, "Set the protection of a VM";
                 Operator Query GET "/v1/vms/{name}/protection" protection(name) -> LockstepPreflight, "Dry run of lockstep";
-                Operator Write POST "/v1/vms/{name}/failover" fail_over_vm(name): FailOverVm -> VmView, "Test the failover of a VM to its secondary";
+                Operator Write POST "/v1/vms/{name}/failover" fail_over_vm(name): FailoverDrillRequest -> VmView, "Test the failover of a VM to its secondary";
                 Operator Start POST "/v1/vms/{name}/successor" replace_secondary(name) -> VmView, "Replace a VM's secondary; the old one stays until the new one is ready";
                 Operator Write POST "/v1/vms/{name}/verify" verify_vm(name) -> VmView, "Compare a VM with the copy on its secondary";
-                Viewer Read GET "/v1/vms/{name}/why" why_vm(name) -> WhyView, "Placement of a VM, with the reasons and the alternatives";
+                Viewer Read GET "/v1/vms/{name}/why" why_vm(name) -> PlacementExplanationView, "Placement of a VM, with the reasons and the alternatives";
                 Admin Write POST "/v1/vms/{name}/takeback" take_back_vm(name): TakeBack -> VmView, "Override: its migration target is dead";
-                Admin Write POST "/v1/vms/{name}/release" release_vm(name): ReleaseVm -> VmView, "Override: its host is permanently lost";
+                Admin Write POST "/v1/vms/{name}/release" release_vm(name): ReleaseLostVmRequest -> VmView, "Override: its host is permanently lost";
                 Viewer Read GET "/v1/operations" operations() -> Vec<OperationView>, "All operations";
                 // By its id, or a unique prefix of it.
                 Viewer Watch GET "/v1/operations/{id}" operation/operation_after(id) -> OperationView, "One operation";
@@ -57,19 +57,19 @@ macro_rules! verbs {
                 Operator Write POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Eject an ISO from a VM, even while it runs";
                 Operator Write POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
                 Operator Write POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
-                Admin Write POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptReplica -> VolumeView, "Override: continue with an older replica";
+                Admin Write POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptStaleReplicaRequest -> VolumeView, "Override: continue with an older replica";
                 Admin Write POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
             }
 
             "VM placement."
             Hosts {
-                Admin Write POST "/v1/cluster/healing" set_healing(): SetHealing -> HealingView, "Pause or resume the automatic restart of VMs from unresponsive hosts";
-                Operator Write POST "/v1/cluster/balance" balance(): Balance -> BalanceView, "Spread the memory of the VMs evenly over the nodes";
+                Admin Write POST "/v1/cluster/healing" set_healing(): SetHaRestartMode -> HealingView, "Pause or resume the automatic restart of VMs from unresponsive hosts";
+                Operator Write POST "/v1/cluster/balance" balance(): BalanceVmsRequest -> LoadBalancePlanView, "Spread the memory of the VMs evenly over the nodes";
                 Viewer Query GET "/v1/nodes/{name}/drain" drain_plan(name) -> DrainPlan, "Plan for draining a node";
                 Admin Start POST "/v1/nodes/{name}/drain" drain_node(name): DrainNode -> NodeView, "Drain a node";
                 Admin Write POST "/v1/nodes/{name}/undrain" undrain_node(name) -> NodeView, "Let a drained node take VMs again";
-                Admin Write POST "/v1/nodes/{name}/labels" label_node(name): LabelNode -> NodeView, "Set the labels of a node";
-                Operator Write POST "/v1/vms/{name}/place" place_vm(name): PlaceVm -> VmView, "Set the affinity rules of a VM";
+                Admin Write POST "/v1/nodes/{name}/labels" label_node(name): SetNodeLabelsRequest -> NodeView, "Set the labels of a node";
+                Operator Write POST "/v1/vms/{name}/place" place_vm(name): SetVmAffinity -> VmView, "Set the affinity rules of a VM";
             }
 
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
@@ -87,12 +87,12 @@ macro_rules! verbs {
                 Operator Start POST "/v1/volumes/{name}/replicas" add_replica(name): AddReplica -> VolumeView, "Add a replica to a volume";
                 Admin Write DELETE "/v1/volumes/{name}/replicas/{place}" remove_replica(name, place) -> VolumeView, "Remove a replica of a volume";
                 // Paths refer to the responding node. A started job finishes whether or not the client waits.
-                Operator Start POST "/v1/volumes/{name}/import" import_volume(name): ImportVolume -> TransferView, "Import an image as a new volume";
-                Admin Start POST "/v1/volumes/{name}/export" export_volume(name): ExportVolume -> TransferView, "Export a volume to an image";
-                Operator Start POST "/v1/transfers" import_vm(): ImportVm -> TransferView, "Create a VM from an image";
-                Operator Create POST "/v1/uploads" begin_upload(): BeginUpload -> UploadView, "Reserve space for an image upload";
-                Operator Start POST "/v1/installations" install_vm(): InstallVm -> TransferView, "Create a VM with an empty disk and an installer";
-                Viewer LocalWatch GET "/v1/transfers/{id}" transfer/transfer_after(id) -> TransferView, "One import or export";
+                Operator Start POST "/v1/volumes/{name}/import" import_volume(name): ImportVolume -> ImportExportJobView, "Import an image as a new volume";
+                Admin Start POST "/v1/volumes/{name}/export" export_volume(name): ExportVolume -> ImportExportJobView, "Export a volume to an image";
+                Operator Start POST "/v1/transfers" import_vm(): ImportVm -> ImportExportJobView, "Create a VM from an image";
+                Operator Create POST "/v1/uploads" begin_upload(): ReserveUploadRequest -> UploadedFileView, "Reserve space for an image upload";
+                Operator Start POST "/v1/installations" install_vm(): InstallVm -> ImportExportJobView, "Create a VM with an empty disk and an installer";
+                Viewer LocalWatch GET "/v1/transfers/{id}" transfer/transfer_after(id) -> ImportExportJobView, "One import or export";
                 Admin Start POST "/v1/volumes/{name}/verify" verify_volume(name): VerifyVolume -> VerificationView, "Compare the replicas of a volume";
                 Viewer LocalWatch GET "/v1/verifications/{node}/{id}" verification/verification_after(node, id) -> VerificationView, "One comparison";
             }
@@ -103,23 +103,23 @@ macro_rules! verbs {
                 Operator Clone POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
                 Admin Write POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
                 Admin Restore POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Roll a stopped VM's volumes back to a snapshot";
-                Operator Clone POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Create a VM or volume from a snapshot";
+                Operator Clone POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> SnapshotCloneResultView, "Create a VM or volume from a snapshot";
             }
 
             "CPU, memory, disk and network usage."
             ResourceUsage {
                 Viewer LocalRead GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
-                Viewer LocalRead GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<Usage>, "Usage of a host in the last hour, oldest first";
-                Viewer LocalRead GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<Usage>, "Usage of a VM in the last hour, oldest first";
+                Viewer LocalRead GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<ResourceUsageSample>, "Usage of a host in the last hour, oldest first";
+                Viewer LocalRead GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<ResourceUsageSample>, "Usage of a VM in the last hour, oldest first";
             }
 
             "Remote users."
             Users {
-                Viewer LocalRead GET "/v1/access" access() -> AccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
+                Viewer LocalRead GET "/v1/access" access() -> RemoteAccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
                 Admin Read GET "/v1/users" users() -> Vec<UserView>, "All users";
-                Admin Create POST "/v1/users" add_user(): AddUser -> KeyView, "Add a user; the first one enables the HTTPS API";
-                Admin Write POST "/v1/users/{name}/set" set_user(name): SetUser -> UserView, "Change a user's role";
-                Admin Write POST "/v1/users/{name}/key" replace_key(name) -> KeyView, "Issue a new key to a user; the old one and its sessions are revoked";
+                Admin Create POST "/v1/users" add_user(): AddUser -> IssuedUserKeyView, "Add a user; the first one enables the HTTPS API";
+                Admin Write POST "/v1/users/{name}/set" set_user(name): SetUserRole -> UserView, "Change a user's role";
+                Admin Write POST "/v1/users/{name}/key" replace_key(name) -> IssuedUserKeyView, "Issue a new key to a user; the old one and its sessions are revoked";
                 Admin Write DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
             }
 
@@ -129,7 +129,7 @@ macro_rules! verbs {
                 Admin Write POST "/v1/chaos/allow" allow_faults(): AllowFaults -> ChaosView, "Allow fault injection";
                 Admin Query POST "/v1/chaos/forecast" forecast_fault(): InjectFault -> FaultForecast, "Dry run of an injected fault";
                 Admin Start POST "/v1/chaos/inject" inject_fault(): InjectFault -> FaultView, "Inject a time-limited fault into a node";
-                Admin Write POST "/v1/chaos/abort" abort_faults(): AbortFaults -> ChaosView, "End the injected fault, and revoke the permission";
+                Admin Write POST "/v1/chaos/abort" abort_faults(): AbortChaosRequest -> ChaosView, "End the injected fault, and revoke the permission";
             }
         }
     };
@@ -140,14 +140,16 @@ pub(crate) use verbs;
 /// The types that expansions of the table need.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
-        AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
-        Balance, BalanceView, BeginUpload, ChaosView, CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm,
-        CreateVolume, DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume,
-        HealingView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight,
-        MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PlanDevices, PlanVm, PoolView, Preflight,
-        PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser,
-        SetVm, SetVolume, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView,
-        UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
-        VolumeView, WhyView,
+        AbortChaosRequest, AcceptStaleReplicaRequest, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
+        BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode,
+        DrainPlan, EjectDisc, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView,
+        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, IssuedUserKeyView,
+        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
+        OperationView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView,
+        ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest,
+        ResourceUsageSample, RestartVm, SetHaRestartMode, SetNodeLabelsRequest, SetUserRole, SetVm, SetVmAffinity,
+        SetVmProtectionRequest, SetVolume, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm,
+        TakeBack, UploadedFileView, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
+        VolumeView,
     };
 }

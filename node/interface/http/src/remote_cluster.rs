@@ -17,7 +17,7 @@ use hyper::{
     http::request::Builder,
 };
 use pollux_api::{ApiError, ErrorCode, WEB_PORT};
-use pollux_auth::{ApiKey, RevokedNodeCertificates};
+use pollux_auth::{ApiKeyWithCaPin, RevokedNodeCertificates};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
     TlsConnector,
@@ -93,7 +93,7 @@ pub struct RemoteCluster {
     /// The nodes are to be probed for a quorum before the next request.
     needs_probe: AtomicBool,
     tls: Arc<ClientConfig>,
-    key: ApiKey,
+    key: ApiKeyWithCaPin,
     revoked: RevokedNodeCertificates,
     authorization: HeaderValue,
 }
@@ -103,7 +103,11 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// There is no address.
-    pub fn new(addresses: Vec<NodeUrl>, key: ApiKey, revoked: RevokedNodeCertificates) -> Result<Self, ApiError> {
+    pub fn new(
+        addresses: Vec<NodeUrl>,
+        key: ApiKeyWithCaPin,
+        revoked: RevokedNodeCertificates,
+    ) -> Result<Self, ApiError> {
         if addresses.is_empty() {
             return Err(ApiError::invalid("give the address of a node"));
         }

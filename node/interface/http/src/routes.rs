@@ -12,7 +12,7 @@ use axum::{
 use futures::StreamExt;
 use pollux_api::{
     ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsView, LOG_NEXT_HEADER,
-    SCREEN_PROTOCOL, UserRole, VmLog,
+    SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
     console::PROTOCOL,
     request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
@@ -113,7 +113,7 @@ const SPECIAL_ROUTES: &[ApiRoute] = &[
     },
     ApiRoute {
         summary: "Send the content of an upload",
-        response: ApiResponseFormat::Json(schema_of::<UploadView>),
+        response: ApiResponseFormat::Json(schema_of::<UploadedFileView>),
         ..ApiRoute::new("PUT", "/v1/uploads/{id}", UserRole::Operator, || put(fill_upload))
     },
     ApiRoute {
@@ -229,7 +229,7 @@ async fn fill_upload(State(context): ServerState, Path(id): Path<String>, reques
 
 async fn vm_log(ctx: ApiRequestContext, Path(name): Path<String>) -> HandlerResult {
     let query = ctx.query()?;
-    let nothing_new = |log: &VmLog| log.bytes.is_empty();
+    let nothing_new = |log: &VmSerialConsoleLog| log.bytes.is_empty();
     let log = ctx.long_poll(query, nothing_new, || ctx.context.backend.vm_log(&name, query.from)).await?;
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),

@@ -1,6 +1,6 @@
 //! Client tests with a missing daemon, or one of another version.
 
-use pollux_api::{ErrorKind, Health, Runtime};
+use pollux_api::{ErrorKind, NodeHealthView, VmRunStateView};
 use tokio::{io::AsyncReadExt, net::UnixListener};
 
 use super::client::ApiClient;
@@ -37,8 +37,8 @@ async fn without_a_daemon_the_error_names_the_socket_and_what_to_do() {
 
 #[test]
 fn new_enum_values_decode_as_unknown() {
-    assert_eq!(serde_json::from_str::<Runtime>("\"hibernating\"").unwrap(), Runtime::Unknown);
-    assert_eq!(serde_json::from_str::<Health>("\"tired\"").unwrap(), Health::Unknown);
+    assert_eq!(serde_json::from_str::<VmRunStateView>("\"hibernating\"").unwrap(), VmRunStateView::Unknown);
+    assert_eq!(serde_json::from_str::<NodeHealthView>("\"tired\"").unwrap(), NodeHealthView::Unknown);
     assert_eq!(serde_json::from_str::<ErrorKind>("\"overloaded\"").unwrap(), ErrorKind::Internal);
-    assert_eq!(serde_json::to_string(&Runtime::Unknown).unwrap(), "\"unknown\"");
+    assert_eq!(serde_json::to_string(&VmRunStateView::Unknown).unwrap(), "\"unknown\"");
 }

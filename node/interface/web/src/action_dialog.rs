@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use pollux_api::UserRole;
 use serde_json::{Value, json};
 
-use crate::{cluster_overview::PageRenderContext, widgets::prose};
+use crate::{cluster_view_model::PageRenderContext, widgets::prose};
 
 /// The name rule for VMs, volumes, pools and snapshots, as a pattern and as text.
 const NAME_PATTERN: &str = r"[a-z][a-z0-9\-]{0,39}";

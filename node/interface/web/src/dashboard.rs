@@ -7,7 +7,7 @@ use pollux_api::UserRole;
 
 use crate::{
     actions,
-    cluster_overview::{ClusterOverview, PageRenderContext},
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     health_summary, host_pages, tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
     widgets::{problems, section, vm_link},

@@ -1,17 +1,17 @@
 //! The health of the cluster in one sentence, and in four numbers.
 
 use maud::{Markup, html};
-use pollux_api::{Desired, Health, Phase, Runtime, VmView};
+use pollux_api::{Desired, NodeHealthView, VmOwnershipPhaseView, VmRunStateView, VmView};
 use pollux_display::units::{format_ms, format_outage};
 
 use crate::{
-    cluster_overview::{ClusterOverview, PageRenderContext},
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     widgets::{StatusSeverity, ago, badge, count},
 };
 
 /// True if its node says that its guest runs.
 fn is_running(vm: &VmView) -> bool {
-    matches!(vm.runtime, Runtime::Running | Runtime::Sending | Runtime::Saving)
+    matches!(vm.runtime, VmRunStateView::Running | VmRunStateView::Sending | VmRunStateView::Saving)
 }
 
 /// Must not overstate: a cluster may survive a host failure that its VMs do not.
@@ -27,7 +27,11 @@ pub(crate) fn summary(overview: &ClusterOverview) -> (StatusSeverity, String) {
     if !overview.is_health_known() {
         return (StatusSeverity::Warning, "The leader has not reported which hosts are up.".into());
     }
-    let exposed = overview.vms.iter().filter(|vm| vm.phase != Phase::Stopped && !overview.is_protected(vm)).count();
+    let exposed = overview
+        .vms
+        .iter()
+        .filter(|vm| vm.phase != VmOwnershipPhaseView::Stopped && !overview.is_protected(vm))
+        .count();
     let text = match (cluster.may_lose.unwrap_or(0), exposed) {
         (0, _) => "Healthy, but it takes three nodes to survive the loss of one.".into(),
         (_, 0) => "Healthy: survives the loss of any one host.".into(),
@@ -62,7 +66,7 @@ pub(crate) fn stale_banner(ctx: PageRenderContext<'_>) -> Markup {
 
 pub(crate) fn key_figures(overview: &ClusterOverview) -> Markup {
     let (cluster, vms) = (&overview.cluster, &overview.vms);
-    let up = cluster.nodes.iter().filter(|node| node.health == Health::Alive).count();
+    let up = cluster.nodes.iter().filter(|node| node.health == NodeHealthView::Alive).count();
     let wanted = || vms.iter().filter(|vm| vm.desired == Desired::Running);
     let protected = wanted().filter(|vm| overview.is_protected(vm)).count();
     let last = [&cluster.failovers.lockstep, &cluster.failovers.restart].into_iter().flatten().max_by_key(|it| it.at);

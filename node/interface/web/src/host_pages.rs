@@ -1,12 +1,12 @@
 //! The host table and the host page.
 
 use maud::{Markup, html};
-use pollux_api::{Health, LogState, NodeView, PoolState, PoolView, Usage};
+use pollux_api::{NodeHealthView, NodeView, PoolState, PoolView, RaftLogStatusView, ResourceUsageSample};
 use pollux_display::units::{bytes, format_ms, mib};
 
 use crate::{
     actions,
-    cluster_overview::{ClusterOverview, PageRenderContext},
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     tables,
     usage_charts::{self, CPU},
     widgets::{self, StatusSeverity, badge, host_link, meter, property_list, prose, section},
@@ -14,21 +14,21 @@ use crate::{
 
 fn state(node: &NodeView) -> Markup {
     match (node.health, &node.drain) {
-        (Health::Down, _) => badge(
+        (NodeHealthView::Down, _) => badge(
             StatusSeverity::Bad,
             &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))),
         ),
-        _ if node.log == LogState::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
-        (Health::Suspect, _) => badge(StatusSeverity::Warning, "not responding"),
-        (Health::Unknown, _) => badge(StatusSeverity::Warning, "unknown"),
-        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusSeverity::Off, "drained"),
-        (Health::Alive, Some(_)) => badge(StatusSeverity::Busy, "draining"),
-        (Health::Alive, None) => badge(StatusSeverity::Good, "up"),
+        _ if node.log == RaftLogStatusView::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
+        (NodeHealthView::Suspect, _) => badge(StatusSeverity::Warning, "not responding"),
+        (NodeHealthView::Unknown, _) => badge(StatusSeverity::Warning, "unknown"),
+        (NodeHealthView::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusSeverity::Off, "drained"),
+        (NodeHealthView::Alive, Some(_)) => badge(StatusSeverity::Busy, "draining"),
+        (NodeHealthView::Alive, None) => badge(StatusSeverity::Good, "up"),
     }
 }
 
 fn roles(node: &NodeView) -> String {
-    let roles = [(node.leader && node.health != Health::Unknown, "leader"), (node.witness, "witness")];
+    let roles = [(node.leader && node.health != NodeHealthView::Unknown, "leader"), (node.witness, "witness")];
     roles.iter().filter(|it| it.0).map(|it| it.1).collect::<Vec<_>>().join(", ")
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn table(overview: &ClusterOverview) -> Markup {
     widgets::table(headings, overview.cluster.nodes.iter().map(row), "")
 }
 
-pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Usage]) -> Markup {
+pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[ResourceUsageSample]) -> Markup {
     let properties = [
         ("Role", roles(node)),
         ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),

@@ -13,7 +13,7 @@
 mod action_dialog;
 mod actions;
 pub mod assets;
-mod cluster_overview;
+mod cluster_view_model;
 mod dashboard;
 mod health_summary;
 mod host_pages;
@@ -26,10 +26,10 @@ mod usage_charts;
 mod vm_page;
 mod widgets;
 
-use pollux_api::{Usage, UserView};
+use pollux_api::{ResourceUsageSample, UserView};
 
-pub use cluster_overview::ClusterOverview;
-use cluster_overview::PageRenderContext;
+pub use cluster_view_model::ClusterOverview;
+use cluster_view_model::PageRenderContext;
 pub use page_layout::sign_in;
 pub use routes::WEB_UI;
 
@@ -41,9 +41,9 @@ pub enum WebUiPage<'a> {
     /// All events that the cluster keeps.
     Events,
     /// A VM, by its name.
-    Vm(&'a str, &'a [Usage]),
+    Vm(&'a str, &'a [ResourceUsageSample]),
     /// A host, by its name.
-    Host(&'a str, &'a [Usage]),
+    Host(&'a str, &'a [ResourceUsageSample]),
 }
 
 /// The HTML of the page for a missing object.

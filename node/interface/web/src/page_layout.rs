@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, html};
 use pollux_api::UserRole;
 use pollux_display::units::format_ms;
 
-use crate::{assets::url, cluster_overview::PageRenderContext, health_summary};
+use crate::{assets::url, cluster_view_model::PageRenderContext, health_summary};
 
 /// The libraries, each with the file that has its licence.
 const LICENCES: [(&str, &str); 4] = [

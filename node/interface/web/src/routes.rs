@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use pollux_api::{ApiError, Usage};
+use pollux_api::{ApiError, ResourceUsageSample};
 use pollux_display::units::now_ms;
 use pollux_http::{ApiBackend, HandlerResult, caller, https::WebUi, read};
 use tokio::{sync::Mutex, time::Instant};
@@ -40,7 +40,7 @@ const RPCS_PER_S: usize = 500;
 const HISTORY_TTL: Duration = Duration::from_secs(5);
 
 /// The usage of a VM or a host in the last hour.
-type History = Arc<[Usage]>;
+type History = Arc<[ResourceUsageSample]>;
 
 struct CachedOverview {
     began: Instant,
@@ -146,7 +146,11 @@ impl OverviewCache {
     }
 
     /// An unresponsive host only leaves the charts empty.
-    async fn history(&self, path: String, requested: impl Future<Output = Result<Vec<Usage>, ApiError>>) -> History {
+    async fn history(
+        &self,
+        path: String,
+        requested: impl Future<Output = Result<Vec<ResourceUsageSample>, ApiError>>,
+    ) -> History {
         let mut known = self.histories.lock().await;
         known.retain(|_, (until, _)| *until > Instant::now());
         if let Some((_, hour)) = known.get(&path) {

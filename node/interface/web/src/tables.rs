@@ -1,7 +1,9 @@
 //! Tables shared by several pages: VMs, operations and events.
 
 use maud::{Markup, html};
-use pollux_api::{Desired, EventView, OperationKind, OperationView, Phase, Protection, Runtime, VmView};
+use pollux_api::{
+    Desired, EventView, OperationKind, OperationView, Protection, VmOwnershipPhaseView, VmRunStateView, VmView,
+};
 use pollux_display::{
     operation,
     units::{bytes, format_ms, mib},
@@ -10,7 +12,7 @@ use pollux_display::{
 
 use crate::{
     actions,
-    cluster_overview::{ClusterOverview, PageRenderContext},
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     usage_charts::{CPU, DISKS, MEMORY, NETWORK},
     widgets::{StatusSeverity, ago, badge, host_link, prose, section, table, vm_link},
 };
@@ -23,12 +25,17 @@ pub(crate) fn vm_state(overview: &ClusterOverview, vm: &VmView) -> Markup {
         return badge(StatusSeverity::Bad, "its host is down");
     }
     let tone = match (vm.phase, vm.runtime) {
-        (Phase::Stopped, _) if vm.desired == Desired::Stopped => StatusSeverity::Off,
-        (Phase::Stopped, _) if vm.failed_starts > 0 => StatusSeverity::Bad,
-        (Phase::Running, Runtime::Running) if vm.desired == Desired::Running && !vm.restarting => StatusSeverity::Good,
-        (Phase::Running, Runtime::Paused | Runtime::Waiting | Runtime::Fenced | Runtime::Unknown) => {
-            StatusSeverity::Warning
+        (VmOwnershipPhaseView::Stopped, _) if vm.desired == Desired::Stopped => StatusSeverity::Off,
+        (VmOwnershipPhaseView::Stopped, _) if vm.failed_starts > 0 => StatusSeverity::Bad,
+        (VmOwnershipPhaseView::Running, VmRunStateView::Running)
+            if vm.desired == Desired::Running && !vm.restarting =>
+        {
+            StatusSeverity::Good
         }
+        (
+            VmOwnershipPhaseView::Running,
+            VmRunStateView::Paused | VmRunStateView::Waiting | VmRunStateView::Fenced | VmRunStateView::Unknown,
+        ) => StatusSeverity::Warning,
         _ => StatusSeverity::Busy,
     };
     badge(tone, &state(vm))
@@ -41,7 +48,7 @@ pub(crate) fn vm_protection(overview: &ClusterOverview, vm: &VmView) -> Markup {
         Protection::Restart => "restart",
     };
     match &vm.secondary {
-        _ if vm.phase == Phase::Stopped => badge(StatusSeverity::Off, &format!("{kind}, once it runs")),
+        _ if vm.phase == VmOwnershipPhaseView::Stopped => badge(StatusSeverity::Off, &format!("{kind}, once it runs")),
         _ if !overview.is_protected(vm) => badge(StatusSeverity::Warning, &format!("{kind}, not now")),
         Some(secondary) => badge(StatusSeverity::Good, &format!("{kind} with {}", secondary.node)),
         None => badge(StatusSeverity::Good, kind),

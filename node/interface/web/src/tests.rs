@@ -1,7 +1,8 @@
 //! Rendering tests with fixture clusters. The system tests drive the web UI in a browser.
 
 use pollux_api::{
-    ClusterView, FailoversView, Health, NodeView, Problem, Protection, SecondaryView, Usage, UsageView, VmView,
+    ClusterView, LastFailoversView, NodeHealthView, NodeView, Problem, Protection, ResourceUsageSample, SecondaryView,
+    UsageView, VmView,
 };
 use pollux_fixtures::api_views::{node, web};
 
@@ -27,7 +28,7 @@ fn healthy() -> ClusterOverview {
         vms_running: 1,
         problems: Vec::new(),
         cannot_restart: Vec::new(),
-        failovers: FailoversView::default(),
+        failovers: LastFailoversView::default(),
         unprotected: None,
     };
     let secondary = SecondaryView {
@@ -80,8 +81,8 @@ fn health_summary_does_not_overstate() {
 fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
     let is_protected = |overview: ClusterOverview| overview.is_protected(&overview.vms[0]);
     assert!(is_protected(healthy()) && is_protected(modified(|it| it.vms[0].protection = Protection::Restart)));
-    assert!(!is_protected(modified(|it| it.cluster.nodes[1].health = Health::Down)), "its secondary");
-    assert!(!is_protected(modified(|it| it.cluster.nodes[0].health = Health::Down)), "its own");
+    assert!(!is_protected(modified(|it| it.cluster.nodes[1].health = NodeHealthView::Down)), "its secondary");
+    assert!(!is_protected(modified(|it| it.cluster.nodes[0].health = NodeHealthView::Down)), "its own");
     assert!(!is_protected(modified(|it| it.vms[0].at_risk = true)));
     assert!(!is_protected(modified(
         |it| (it.vms[0].protection, it.cluster.cannot_restart) = (Protection::Restart, vec!["web".into()])
@@ -90,7 +91,7 @@ fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
 
 #[test]
 fn chart_breaks_the_line_at_gaps() {
-    let at = |at, cpu_percent| Usage { at, cpu_percent, ..Usage::default() };
+    let at = |at, cpu_percent| ResourceUsageSample { at, cpu_percent, ..ResourceUsageSample::default() };
     let drawn =
         usage_charts::usage(&[at(0, 0.0), at(5_000, 50.0), at(55_000, 200.0), at(60_000, 100.0)], 1).into_string();
     assert!(

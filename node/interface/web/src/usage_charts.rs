@@ -1,7 +1,7 @@
 //! Charts of a VM's or host's usage in the last hour.
 
 use maud::{Markup, html};
-use pollux_api::Usage;
+use pollux_api::ResourceUsageSample;
 use pollux_display::units::{bytes, format_ms};
 
 use crate::widgets::section;
@@ -10,7 +10,7 @@ use crate::widgets::section;
 pub(crate) struct UsageMetric {
     pub(crate) title: &'static str,
     /// The value, in the unit that `text` takes.
-    pub(crate) value: fn(&Usage) -> u64,
+    pub(crate) value: fn(&ResourceUsageSample) -> u64,
     pub(crate) format: fn(u64) -> String,
 }
 
@@ -36,14 +36,20 @@ fn rate(per_s: u64) -> String {
 }
 
 impl UsageMetric {
-    pub(crate) fn display(&self, usage: &Usage) -> String {
+    pub(crate) fn display(&self, usage: &ResourceUsageSample) -> String {
         (self.format)((self.value)(usage))
     }
 
-    fn chart(&self, history: &[Usage], (first, last): (&Usage, &Usage), top_min: u64, more: &str) -> Markup {
+    fn chart(
+        &self,
+        history: &[ResourceUsageSample],
+        (first, last): (&ResourceUsageSample, &ResourceUsageSample),
+        top_min: u64,
+        more: &str,
+    ) -> Markup {
         let peak = history.iter().map(self.value).max().unwrap_or(0);
         let (top, time) = (peak.max(top_min).max(1), last.at.saturating_sub(first.at).max(1));
-        let point = |it: &Usage| {
+        let point = |it: &ResourceUsageSample| {
             let x = it.at.saturating_sub(first.at).min(time) * WIDTH / time;
             format!("{x},{} ", HEIGHT - (self.value)(it).saturating_mul(HEIGHT) / top)
         };
@@ -60,7 +66,7 @@ impl UsageMetric {
 }
 
 /// Empty until there are two samples.
-pub(crate) fn usage(history: &[Usage], memory_mib: u64) -> Markup {
+pub(crate) fn usage(history: &[ResourceUsageSample], memory_mib: u64) -> Markup {
     let [first, .., last] = history else { return html! {} };
     let wait =
         last.wait_us.map(|us| format!("; a request takes {}.{} ms", us / 1_000, us / 100 % 10)).unwrap_or_default();

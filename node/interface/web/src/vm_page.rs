@@ -2,7 +2,8 @@
 
 use maud::{Markup, html};
 use pollux_api::{
-    Desired, DiscView, DiskView, NicView, Phase, Protection, SnapshotView, Usage, UserRole, VmView, VolumeHealth,
+    Desired, DiscView, DiskView, NicView, Protection, ResourceUsageSample, SnapshotView, UserRole,
+    VmOwnershipPhaseView, VmView, VolumeHealth,
 };
 use pollux_display::{
     units::{bytes, mib},
@@ -11,12 +12,12 @@ use pollux_display::{
 
 use crate::{
     actions::{devices, snapshots, vm as power},
-    cluster_overview::{ClusterOverview, PageRenderContext},
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     tables, usage_charts,
     widgets::{StatusSeverity, ago, badge, host_link, property_list, prose, section, table},
 };
 
-pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[Usage]) -> Markup {
+pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceUsageSample]) -> Markup {
     let why = status_reason(vm);
     html! {
         header.title {
@@ -54,7 +55,7 @@ fn console_panel(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
             header {
                 .tabs id={ "tabs-" (vm.id) "-" (vm.screen) } data-keep { @if vm.screen { (tab("screen", "Screen")) } (tab("console", "Serial console")) }
                 .buttons {
-                    @if vm.screen && vm.phase != Phase::Stopped { (power::type_text(vm).button(ctx)) (power::ctrl_alt_del(vm).button(ctx)) }
+                    @if vm.screen && vm.phase != VmOwnershipPhaseView::Stopped { (power::type_text(vm).button(ctx)) (power::ctrl_alt_del(vm).button(ctx)) }
                     button #full-screen type="button" { "Full screen" }
                 }
             }

@@ -7,7 +7,8 @@ use std::{
 };
 
 use pollux_api::{
-    BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, Phase, Runtime, StartVm, StopVm, TakeBack, WAIT_MS_MAX,
+    BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, StartVm, StopVm, TakeBack, VmOwnershipPhaseView,
+    VmRunStateView, WAIT_MS_MAX,
 };
 use pollux_http::client::ResponseStaleness;
 
@@ -32,9 +33,12 @@ fn vm_lifecycle_works_through_the_api() {
     let client = cluster.client("n1");
 
     let created = cluster.block_on(client.create_vm(&vm("web"))).unwrap();
-    assert_eq!((created.phase, created.desired, created.memory_mib), (Phase::Stopped, Desired::Stopped, 256));
+    assert_eq!(
+        (created.phase, created.desired, created.memory_mib),
+        (VmOwnershipPhaseView::Stopped, Desired::Stopped, 256)
+    );
     let first = cluster.block_on(client.vm_after("web", None, POLL_TIMEOUT)).unwrap();
-    assert_eq!(first.view.phase, Phase::Stopped, "the first poll returns immediately");
+    assert_eq!(first.view.phase, VmOwnershipPhaseView::Stopped, "the first poll returns immediately");
     let quiet = cluster.block_on(client.vm_after("web", Some(&first), Duration::from_millis(50))).unwrap();
     assert_eq!(quiet, first, "nothing changed");
 
@@ -44,7 +48,7 @@ fn vm_lifecycle_works_through_the_api() {
         tokio::join!(client.vm_after("web", Some(&first), POLL_TIMEOUT), client.start_vm("web", &starts))
     });
     assert_eq!(started.unwrap().desired, Desired::Running);
-    while seen.as_ref().unwrap().view.runtime != Runtime::Running {
+    while seen.as_ref().unwrap().view.runtime != VmRunStateView::Running {
         let last = seen.unwrap();
         seen = cluster.block_on(client.vm_after("web", Some(&last), POLL_TIMEOUT));
         assert_ne!(seen.as_ref().unwrap(), &last, "a long poll returns on a change");
@@ -59,7 +63,11 @@ fn vm_lifecycle_works_through_the_api() {
     assert_eq!(running.subjects.vms, ["web"]);
     assert_eq!(cluster.block_on(client.create_vm(&vm("web"))).unwrap_err().code, ErrorCode::AlreadyExists);
     cluster.block_on(client.stop_vm("web", &StopVm { force: true })).unwrap();
-    wait_until("the VM to stop", || cluster.block_on(client.vm("web")).unwrap(), |vm| vm.phase == Phase::Stopped);
+    wait_until(
+        "the VM to stop",
+        || cluster.block_on(client.vm("web")).unwrap(),
+        |vm| vm.phase == VmOwnershipPhaseView::Stopped,
+    );
     cluster.block_on(client.delete_vm("web")).unwrap();
     assert_eq!(cluster.block_on(client.vm("web")).unwrap_err().kind, ErrorKind::NotFound);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{Lost, RemoveNode};
+use pollux_api::{LostHostDeclaration, RemoveNode};
 use serde_json::Value;
 
 use crate::harness::TestCluster;
@@ -46,7 +46,7 @@ fn data_of_live_host_cannot_be_given_up() {
     cluster.run("volume create data --size 1M --pool n2:fast").success();
     let client = cluster.client("n1");
     let incarnation = cluster.block_on(client.node("n2")).unwrap().incarnation;
-    let lost = Some(Lost { operator: "me".into(), vms: BTreeMap::new(), give_up_data: true });
+    let lost = Some(LostHostDeclaration { operator: "me".into(), vms: BTreeMap::new(), give_up_data: true });
     let refused = cluster.block_on(client.remove_node("n2", &RemoveNode { incarnation, lost })).unwrap_err();
     assert!(refused.message.contains("n2 is alive"), "{refused:?}");
     cluster.run("volume show data").success();

@@ -18,12 +18,12 @@ use crate::{
 const EVENTS_MAX: usize = 1024;
 
 /// A running `pollux events --follow`, killed on drop.
-struct EventFollower {
+struct EventsFollowTestProcess {
     _program: KillOnDrop,
     events: Receiver<Value>,
 }
 
-impl EventFollower {
+impl EventsFollowTestProcess {
     fn spawn(cluster: &TestCluster, node: &str, after: u64) -> Self {
         let after = after.to_string();
         let words = ["events", "--follow", "--after", &after, "-o", "json"];
@@ -52,7 +52,7 @@ fn follower_gets_each_event_once_across_daemon_restart() {
     cluster.wait_healthy_on("w3");
     let before = cluster.json_on("w3", "events");
     let before = before["cursor"].as_u64().unwrap();
-    let follower = EventFollower::spawn(&cluster, "w3", before);
+    let follower = EventsFollowTestProcess::spawn(&cluster, "w3", before);
 
     cluster.run("cluster token --node n7").success();
     let mut received = vec![follower.next()];

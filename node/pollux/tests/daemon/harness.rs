@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use crate::fake_hosts::{FakeHostState, FakeHosts};
+use crate::fake_hypervisor::{FakeHostState, FakeHosts};
 
 /// Timeout for every wait.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);

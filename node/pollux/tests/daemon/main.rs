@@ -1,6 +1,6 @@
 //! Integration tests of the daemon, its API and the CLI, with whole clusters in this process and no QEMU.
 //!
-//! Everything is real, from the `pollux` binary to the log on disk, except the guests ([`fake_hosts`]). A cluster
+//! Everything is real, from the `pollux` binary to the log on disk, except the guests ([`fake_hypervisor`]). A cluster
 //! starts in a second, and a failing host or an uncooperative guest is just a flag.
 
 mod api;
@@ -11,7 +11,7 @@ mod console;
 mod dead_host;
 mod drain;
 mod event_following;
-mod fake_hosts;
+mod fake_hypervisor;
 mod fault_injection;
 mod harness;
 mod join_tokens;

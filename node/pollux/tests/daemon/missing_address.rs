@@ -6,7 +6,7 @@ use pollux_daemon::{self as daemon, ShutdownSignal};
 use tokio::runtime::Builder;
 
 use crate::{
-    fake_hosts::FakeHosts,
+    fake_hypervisor::FakeHosts,
     harness::{CliOutput, command, config, wait_until},
 };
 

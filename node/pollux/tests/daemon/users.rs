@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use pollux_api::{KeyView, UserRole};
-use pollux_auth::ApiKey;
+use pollux_api::{IssuedUserKeyView, UserRole};
+use pollux_auth::ApiKeyWithCaPin;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
@@ -17,18 +17,19 @@ use crate::harness::{CliOutput, TestCluster, assert_response, command, https_add
 const DENIED: i32 = 13;
 
 /// A remote user, by their key.
-struct RemoteUser(String);
+struct TestRemoteApiUser(String);
 
 impl TestCluster {
     /// Adds a user, and waits until n1 serves them.
-    fn add_user(&self, name: &str, role: &str) -> RemoteUser {
-        let created: KeyView = self.pollux(&["user", "add", name, "--role", role, "-o", "json"]).success().json();
+    fn add_user(&self, name: &str, role: &str) -> TestRemoteApiUser {
+        let created: IssuedUserKeyView =
+            self.pollux(&["user", "add", name, "--role", role, "-o", "json"]).success().json();
         wait_for("the port to open", || TcpStream::connect(https_address("n1")).map_err(|error| error.to_string()));
-        RemoteUser(created.key)
+        TestRemoteApiUser(created.key)
     }
 }
 
-impl RemoteUser {
+impl TestRemoteApiUser {
     /// Runs the CLI against these nodes, without a socket.
     fn run_at(&self, nodes: &[&str], words: &str) -> CliOutput {
         let nodes: Vec<String> = nodes.iter().map(|node| https_address(node).to_string()).collect();
@@ -47,7 +48,7 @@ impl RemoteUser {
 
     /// Sends a request to n1 with exactly these headers. The key only serves to verify the node.
     fn send(&self, request: &str, headers: &[&str]) -> impl Read + use<> {
-        let tls = pollux_auth::client_config(self.0.parse::<ApiKey>().unwrap()).unwrap();
+        let tls = pollux_auth::client_config(self.0.parse::<ApiKeyWithCaPin>().unwrap()).unwrap();
         let socket = TcpStream::connect(https_address("n1")).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         let mut stream = StreamOwned::new(ClientConnection::new(tls, "n1".try_into().unwrap()).unwrap(), socket);
@@ -215,11 +216,11 @@ fn forged_credentials_fail_and_events_name_the_user() {
     let cluster = TestCluster::new(2);
     cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
     let (ops, root) = (cluster.add_user("ops", "operator"), cluster.add_user("root", "admin"));
-    let guessed = RemoteUser(format!("plx_{}{}", "0".repeat(40), &ops.0[44..]));
+    let guessed = TestRemoteApiUser(format!("plx_{}{}", "0".repeat(40), &ops.0[44..]));
     guessed.run("vm list").failed(DENIED, &["does not know this key"]);
-    let foreign = RemoteUser(format!("{}{}", &ops.0[..44], "0".repeat(32)));
+    let foreign = TestRemoteApiUser(format!("{}{}", &ops.0[..44], "0".repeat(32)));
     foreign.run("vm list").failed(DENIED, &["the key was not sent"]);
-    RemoteUser("secret".into()).run("vm list").failed(2, &["POLLUX_KEY", "not a key"]);
+    TestRemoteApiUser("secret".into()).run("vm list").failed(2, &["POLLUX_KEY", "not a key"]);
     for header in [
         "authorization: Bearer root",
         "authorization: Basic cm9vdDo=",

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use pollux_api::{ImportVm, Obstacle, Runtime};
+use pollux_api::{ImportVm, Obstacle, VmRunStateView};
 use serde_json::{Value, json};
 
 use crate::harness::{SSH_KEY, TestCluster, assert_response, wait_for, wait_until};
@@ -70,7 +70,7 @@ fn image_import_finishes_without_a_client() {
     // Nobody follows it.
     let vm = wait_for("the VM to run", || {
         let vm = cluster.block_on(client.vm("web")).map_err(|error| error.to_string())?;
-        if vm.runtime == Runtime::Running { Ok(vm) } else { Err(format!("{vm:?}")) }
+        if vm.runtime == VmRunStateView::Running { Ok(vm) } else { Err(format!("{vm:?}")) }
     });
     assert_eq!(vm.disks.iter().map(|disk| disk.volume.as_str()).collect::<Vec<_>>(), ["web"]);
 }

@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, JoinReply, JoinRequest, NodeTlsIdentity, PeerAddress, PeerRequestHandler, PeerRole, QuicEndpoint,
-    QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, NodeTlsIdentity, PeerAddress, PeerMembershipRole, PeerRequestHandler,
+    QuicEndpoint, QuicEndpointOptions, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_state::id::NodeId;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers::FORWARD};
@@ -34,7 +34,7 @@ fn identity(cluster: &TestCluster, node: &str) -> NodeTlsIdentity {
 fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
     let mut cluster = with_witness();
     let roles = ["n1", "n2", "w3"].map(|node| identity(&cluster, node).role());
-    assert_eq!(roles, [PeerRole::Member, PeerRole::Member, PeerRole::Witness]);
+    assert_eq!(roles, [PeerMembershipRole::Member, PeerMembershipRole::Member, PeerMembershipRole::Witness]);
 
     cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
     cluster.run("vm protect web restart").success();

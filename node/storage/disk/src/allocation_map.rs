@@ -27,11 +27,11 @@ enum AllocationMapChunk {
     Hole,
     Data,
     /// Holes and data, with the number of set bits.
-    Mixed(Box<BlockBitmap>),
+    Mixed(Box<AllocatedBlocksBitmap>),
 }
 
 #[derive(Debug, Clone)]
-struct BlockBitmap {
+struct AllocatedBlocksBitmap {
     words: [u64; WORDS],
     set: u64,
 }
@@ -124,8 +124,8 @@ impl AllocationMapChunk {
         let mut mixed = match self {
             Self::Data if data => return,
             Self::Hole if !data => return,
-            Self::Data => Box::new(BlockBitmap { words: [u64::MAX; WORDS], set: CHUNK_BLOCKS }),
-            Self::Hole => Box::new(BlockBitmap { words: [0; WORDS], set: 0 }),
+            Self::Data => Box::new(AllocatedBlocksBitmap { words: [u64::MAX; WORDS], set: CHUNK_BLOCKS }),
+            Self::Hole => Box::new(AllocatedBlocksBitmap { words: [0; WORDS], set: 0 }),
             Self::Mixed(mixed) => {
                 mixed.set(bits, data);
                 match mixed.set {
@@ -151,7 +151,7 @@ impl AllocationMapChunk {
     }
 }
 
-impl BlockBitmap {
+impl AllocatedBlocksBitmap {
     fn set(&mut self, bits: Range<u64>, data: bool) {
         let mut at = bits.start;
         while at < bits.end {

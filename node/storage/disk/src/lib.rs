@@ -32,6 +32,7 @@ pub use buffer_pool::{BufferPool, IoBuffer};
 pub use engine::IoEngineKind;
 pub use faults::{InjectedIoFault, PoolFaultInjector};
 pub use replica::{
-    MEMORY_FS_TYPES, PointInTimeClone, Pool, PoolDirectoryError, PoolSpace, Replica, ReplicaCreateError,
-    ReplicaDeleteError, ReplicaFileInfo, ReplicaGrowError, ReplicaOpenError, SidecarFiles, VOLUME_BYTES_MAX, is_full,
+    LockedReplicaDirectory, MEMORY_FS_TYPES, PointInTimeClone, Pool, PoolDirectoryError, PoolSpace, Replica,
+    ReplicaCreateError, ReplicaDeleteError, ReplicaFileInfo, ReplicaGrowError, ReplicaOpenError, VOLUME_BYTES_MAX,
+    is_full,
 };

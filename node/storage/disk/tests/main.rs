@@ -4,6 +4,6 @@ mod faults;
 mod file_systems;
 mod fixture;
 mod interop;
+mod nbd_server;
 mod replica;
-mod server;
 mod sidecar;

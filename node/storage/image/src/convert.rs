@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     empty_qcow2,
-    file_backed_disk::FileDisk,
+    file_export_to_qemu_img::FileDisk,
     file_slice::FileSlice,
     header::{DiskImageFormat, ImageRefusal},
     import_source::{ImportSourceError, SourceImage},

@@ -23,7 +23,7 @@ mod archive;
 mod convert;
 mod detect;
 mod empty_qcow2;
-mod file_backed_disk;
+mod file_export_to_qemu_img;
 mod file_slice;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -43,4 +43,4 @@ pub use convert::{
 pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
 pub use import_source::{ImportSourceError, SourceImage};
 pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};
-pub use qemu_img::{QemuImg, QemuImgError, QemuImgLimits, SandboxUser};
+pub use qemu_img::{QemuImg, QemuImgError, QemuImgLimits, QemuImgSandboxUser};

@@ -35,7 +35,7 @@ const DESCRIPTORS: u32 = 64;
 
 /// The user that it runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SandboxUser {
+pub struct QemuImgSandboxUser {
     /// The user ID.
     pub uid: u32,
     /// The group ID.
@@ -71,7 +71,7 @@ pub struct QemuImg {
     /// The path of `qemu-img`.
     pub program: PathBuf,
     /// The user that it runs as; `None`: the daemon's own, and with the daemon's network.
-    pub identity: Option<SandboxUser>,
+    pub identity: Option<QemuImgSandboxUser>,
     /// Its resource limits for a conversion.
     pub limits: QemuImgLimits,
 }
@@ -176,7 +176,7 @@ impl QemuImg {
         command.arg(format!("--cpu={}", limits.cpu_s)).arg(format!("--as={}", limits.memory_bytes));
         command.args(["--fsize=0", "--core=0"]).arg(format!("--nofile={DESCRIPTORS}")).arg("--");
         command.args(["/usr/bin/choom", "--adjust=1000", "--"]);
-        if let Some(SandboxUser { uid, gid }) = self.identity {
+        if let Some(QemuImgSandboxUser { uid, gid }) = self.identity {
             command.args(["/usr/bin/unshare", "--net", "--ipc", "--", "/usr/bin/setpriv"]);
             command.arg(format!("--reuid={uid}")).arg(format!("--regid={gid}"));
             command.args(["--clear-groups", "--no-new-privs", "--inh-caps=-all", "--bounding-set=-all", "--"]);

@@ -9,7 +9,7 @@ use std::{
 use pollux_disk::{IoEngineKind, Pool, Replica};
 use pollux_image::{
     DiskImageFormat, ImageConvertError, ImageRefusal, ImportSourceError, InspectedImage, QemuImg, QemuImgLimits,
-    SandboxUser, SourceImage, UntruncatedImage,
+    QemuImgSandboxUser, SourceImage, UntruncatedImage,
 };
 
 pub(crate) struct ImageFixture {
@@ -57,7 +57,7 @@ impl ImageFixture {
 
 pub(crate) fn tool() -> QemuImg {
     let root = rustix::process::geteuid().is_root();
-    let identity = root.then_some(SandboxUser { uid: 0x7000_0000 + 77, gid: 0x7000_0000 + 77 });
+    let identity = root.then_some(QemuImgSandboxUser { uid: 0x7000_0000 + 77, gid: 0x7000_0000 + 77 });
     let limits = QemuImgLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
     QemuImg { program: "/usr/bin/qemu-img".into(), identity, limits }
 }

@@ -58,11 +58,11 @@ pub use inputs_and_effects::{
 };
 pub use mirror::{Mirror, MirrorLimits};
 pub use request::{
-    DiskRangeDigest, GuestIoId, GuestIoKind, GuestIoRequest, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
+    DiskRangeDigest, GuestIoId, GuestIoRequest, MirrorGuestIoKind, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
     ReplicaOpTag, RequestResult, WriteKind,
 };
 pub use resync_plan::{ReplicaDirtyMap, ResyncPlan, plan_resync};
-pub use undo_log::{EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError, UndoStep};
+pub use undo_log::{DiskWriteUndoStep, EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError};
 
 /// Milliseconds since an arbitrary point in this daemon incarnation.
 pub type Millis = u64;

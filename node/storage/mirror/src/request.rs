@@ -24,7 +24,7 @@ pub struct GuestIoRequest {
     /// Identifies it.
     pub id: GuestIoId,
     /// The operation.
-    pub kind: GuestIoKind,
+    pub kind: MirrorGuestIoKind,
     /// The range, in bytes; empty for a flush.
     pub range: Range<u64>,
 }
@@ -44,7 +44,7 @@ pub enum RangeDigestAlgorithm {
 
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GuestIoKind {
+pub enum MirrorGuestIoKind {
     /// Read the range.
     Read,
     /// Change the range.
@@ -133,7 +133,7 @@ pub enum ReplicaOpError {
     Fenced,
 }
 
-impl GuestIoKind {
+impl MirrorGuestIoKind {
     /// True if it changes data.
     #[must_use]
     pub fn is_write(self) -> bool {

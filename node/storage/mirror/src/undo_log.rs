@@ -49,7 +49,7 @@ enum UndoEntry<D> {
 
 /// The next step of undoing writes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum UndoStep<'a, D> {
+pub enum DiskWriteUndoStep<'a, D> {
     /// Put everything on stable storage.
     Flush,
     /// Write this data back.
@@ -129,7 +129,7 @@ impl<D> UndoLog<D> {
     ///
     /// # Errors
     /// [`UndoLogError::Expired`].
-    pub fn undo(&mut self, to: u64) -> Result<Option<UndoStep<'_, D>>, UndoLogError> {
+    pub fn undo(&mut self, to: u64) -> Result<Option<DiskWriteUndoStep<'_, D>>, UndoLogError> {
         // If the end of an epoch was not reported, no write followed it.
         let Some(last) = self.epoch.filter(|last| last.ended >= to) else { return Ok(None) };
         if last.safe > to {
@@ -140,8 +140,8 @@ impl<D> UndoLog<D> {
         }
         Ok(match self.steps.back() {
             None | Some(UndoEntry::EpochEnd(_)) => None,
-            Some(UndoEntry::Flushed) => Some(UndoStep::Flush),
-            Some(UndoEntry::Overwritten { range, old_data, .. }) => Some(UndoStep::Restore(range, old_data)),
+            Some(UndoEntry::Flushed) => Some(DiskWriteUndoStep::Flush),
+            Some(UndoEntry::Overwritten { range, old_data, .. }) => Some(DiskWriteUndoStep::Restore(range, old_data)),
         })
     }
 
@@ -193,7 +193,7 @@ mod tests {
     fn undo(log: &mut UndoLog<u8>, to: u64) -> Vec<(u64, u8)> {
         let mut restored = Vec::new();
         while let Some(next) = log.undo(to).unwrap() {
-            if let UndoStep::Restore(range, old_data) = next {
+            if let DiskWriteUndoStep::Restore(range, old_data) = next {
                 restored.push((range.start, *old_data));
             }
             log.confirm_undo();
@@ -302,8 +302,8 @@ mod tests {
                     break;
                 }
                 match next {
-                    UndoStep::Flush => unsure.clear(),
-                    UndoStep::Restore(range, ()) => {
+                    DiskWriteUndoStep::Flush => unsure.clear(),
+                    DiskWriteUndoStep::Restore(range, ()) => {
                         prop_assert!(there.remove(&range.start), "nothing is undone twice");
                         unsure.insert(range.start);
                     }

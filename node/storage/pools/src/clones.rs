@@ -8,7 +8,7 @@ use pollux_state::{
     feature_level::BACKGROUND_CLONES_SINCE,
     id::{ReplicaId, VolumeId},
 };
-use pollux_volume::ReplicaPath;
+use pollux_volume::LocalReplicaOpenParams;
 
 use super::{NodeStorage, PoolOpenError, replica_name};
 
@@ -73,7 +73,7 @@ impl NodeStorage {
         volume: VolumeId,
         replica: ReplicaId,
         source: ReplicaId,
-        location: &ReplicaPath,
+        location: &LocalReplicaOpenParams,
     ) -> Result<(), ReplicaCloneError> {
         if location.pool.find(&location.name).is_some() {
             return Ok(());

@@ -20,10 +20,10 @@ pub(crate) enum ReplicaComparePurpose {
 
 /// One fair lock per volume, with the purpose of its holder.
 #[derive(Debug, Default)]
-pub(super) struct ReplicaCompareLocks(Mutex<HashMap<VolumeId, Arc<ReplicaCompareLockSlot>>>);
+pub(super) struct ReplicaCompareLocks(Mutex<HashMap<VolumeId, Arc<ReplicaCompareJobMutex>>>);
 
 #[derive(Debug, Default)]
-struct ReplicaCompareLockSlot {
+struct ReplicaCompareJobMutex {
     mutex: Arc<tokio::sync::Mutex<()>>,
     holder: Mutex<Option<ReplicaComparePurpose>>,
 }
@@ -31,7 +31,7 @@ struct ReplicaCompareLockSlot {
 /// A held lock, released on drop.
 #[derive(Debug)]
 pub(super) struct ReplicaCompareLockGuard {
-    slot: Arc<ReplicaCompareLockSlot>,
+    slot: Arc<ReplicaCompareJobMutex>,
     _guard: OwnedMutexGuard<()>,
 }
 
@@ -57,7 +57,7 @@ impl ReplicaCompareLocks {
         ReplicaCompareLockGuard::new(slot, guard, purpose)
     }
 
-    fn slot(&self, volume: VolumeId) -> Arc<ReplicaCompareLockSlot> {
+    fn slot(&self, volume: VolumeId) -> Arc<ReplicaCompareJobMutex> {
         let mut slots = self.0.lock();
         // Drop locks without a holder or waiter.
         slots.retain(|id, slot| *id == volume || Arc::strong_count(slot) > 1);
@@ -66,7 +66,7 @@ impl ReplicaCompareLocks {
 }
 
 impl ReplicaCompareLockGuard {
-    fn new(slot: Arc<ReplicaCompareLockSlot>, guard: OwnedMutexGuard<()>, purpose: ReplicaComparePurpose) -> Self {
+    fn new(slot: Arc<ReplicaCompareJobMutex>, guard: OwnedMutexGuard<()>, purpose: ReplicaComparePurpose) -> Self {
         *slot.holder.lock() = Some(purpose);
         Self { slot, _guard: guard }
     }

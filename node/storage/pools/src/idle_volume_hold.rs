@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use pollux_mirror::MirrorLimits;
 use pollux_state::{
-    ClusterState, Command, Outcome, Refusal, VolumeCommand,
+    ApplyOutcome, ClusterState, Command, Refusal, VolumeCommand,
     id::{Generation, VolumeId},
     volume::VolumeHoldPurpose,
 };
@@ -27,7 +27,7 @@ pub enum VolumeHoldError {
     #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
     Start(VolumeStartError, Arc<ClusterState>),
     #[error("unexpected response to the request for a volume: {0:?}")]
-    Unexpected(Box<Outcome>),
+    Unexpected(Box<ApplyOutcome>),
     #[error("{0} is no longer in the cluster")]
     NotFound(VolumeId),
     #[error("the daemon is stopping")]
@@ -42,8 +42,8 @@ impl fmt::Debug for VolumeHoldError {
 }
 
 /// A volume that this node holds. If this is dropped, this incarnation of the daemon keeps holding the volume;
-/// [`HeldVolume::release`] gives it up.
-pub struct HeldVolume {
+/// [`HeldIdleVolume::release`] gives it up.
+pub struct HeldIdleVolume {
     volumes: NodeStorage,
     id: VolumeId,
     generation: Generation,
@@ -51,7 +51,7 @@ pub struct HeldVolume {
     handle: VolumeHandle,
 }
 
-impl HeldVolume {
+impl HeldIdleVolume {
     /// The disk, to read and write.
     pub fn disk(&mut self) -> &mut Volume {
         &mut self.disk
@@ -90,10 +90,10 @@ impl NodeStorage {
     ///
     /// # Errors
     /// The log refuses, or too few replicas can be reached.
-    pub async fn hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<HeldVolume, VolumeHoldError> {
+    pub async fn hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<HeldIdleVolume, VolumeHoldError> {
         let outcome = self.acquire_hold(id, purpose).await?.into_result();
         let outcome = outcome.map_err(|refusal| VolumeHoldError::Refused(Box::new(refusal), self.state()))?;
-        let Outcome::Owned(generation) = outcome else {
+        let ApplyOutcome::Owned(generation) = outcome else {
             return Err(VolumeHoldError::Unexpected(Box::new(outcome)));
         };
         // The leader applies the entry first.
@@ -101,7 +101,7 @@ impl NodeStorage {
         let it =
             state.volumes.get(&id).filter(|it| it.generation == generation).ok_or(VolumeHoldError::NotFound(id))?;
         match self.start_volume(&state, it, None, MirrorLimits::default()).await {
-            Ok((disk, handle)) => Ok(HeldVolume { volumes: self.clone(), id, generation, disk, handle }),
+            Ok((disk, handle)) => Ok(HeldIdleVolume { volumes: self.clone(), id, generation, disk, handle }),
             Err(error) => {
                 let command = VolumeCommand::DropVolume { volume: id, expect: generation, done: false };
                 self.propose(Command::Volume(command)).await;
@@ -112,7 +112,7 @@ impl NodeStorage {
 
     /// Proposes the hold. If the generation has advanced since this node last saw it, for example to fill a new
     /// replica, retries with the current one.
-    async fn acquire_hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<Outcome, VolumeHoldError> {
+    async fn acquire_hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<ApplyOutcome, VolumeHoldError> {
         let incarnation = self.0.me.incarnation;
         let mut known = Generation::default();
         loop {
@@ -120,7 +120,7 @@ impl NodeStorage {
             let expect = state.volumes.get(&id).map(|it| it.generation).ok_or(VolumeHoldError::NotFound(id))?;
             let command = Command::Volume(VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose });
             let outcome = self.propose(command).await;
-            let Outcome::Refused(Refusal::VolumeGeneration { current, .. }) = &outcome else { return Ok(outcome) };
+            let ApplyOutcome::Refused(Refusal::VolumeGeneration { current, .. }) = &outcome else { return Ok(outcome) };
             if *current <= expect {
                 return Ok(outcome);
             }

@@ -48,7 +48,7 @@ use pollux_disk::InjectedIoFault;
 use pollux_link::{QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::MirrorLimits;
 use pollux_raft::{AppliedState as Applied, Consensus};
-use pollux_replication::{BandwidthBudget, GuestOperationError};
+use pollux_replication::{BandwidthBudget, ReplicatedGuestError};
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
@@ -66,7 +66,7 @@ use self::{
 
 pub use block_device_pools::PoolDeviceError;
 pub use clones::ReplicaCloneError;
-pub use idle_volume_hold::{HeldVolume, VolumeHoldError};
+pub use idle_volume_hold::{HeldIdleVolume, VolumeHoldError};
 pub use local_pools::PoolOpenError;
 pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
 pub use usage::{PoolCapacity, PoolUsage};
@@ -355,7 +355,7 @@ impl VolumeProvider for NodeStorage {
         self.state().volumes.get(&volume).map(|volume| volume.name.clone())
     }
 
-    fn size(&self, volume: VolumeId) -> Result<u64, GuestOperationError> {
+    fn size(&self, volume: VolumeId) -> Result<u64, ReplicatedGuestError> {
         let state = self.state();
         state.volumes.get(&volume).map(|volume| volume.size).ok_or_else(|| not_found(volume))
     }
@@ -383,20 +383,23 @@ impl VolumeProvider for NodeStorage {
         generation: Generation,
         volume: VolumeId,
         handover: Option<VolumeHandover>,
-    ) -> Result<(Volume, VolumeHandle), GuestOperationError> {
+    ) -> Result<(Volume, VolumeHandle), ReplicatedGuestError> {
         let state = self.wait_for_state(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
         let it = state.volumes.get(&volume).ok_or_else(|| not_found(volume))?;
         let is_current = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
         if !is_current || it.user != Some(vm) || state.writer(it) != Some(self.0.me) {
-            return Err(GuestOperationError(format!("this VM may no longer write to volume {} on this node", it.name)));
+            return Err(ReplicatedGuestError(format!(
+                "this VM may no longer write to volume {} on this node",
+                it.name
+            )));
         }
         let limits = MirrorLimits { lag_ms: LAG_MS, lockstep_lag_ms: LOCKSTEP_LAG_MS, ..MirrorLimits::default() };
-        self.start_volume(&state, it, handover, limits).await.map_err(|error| GuestOperationError(error.to_string()))
+        self.start_volume(&state, it, handover, limits).await.map_err(|error| ReplicatedGuestError(error.to_string()))
     }
 }
 
-fn not_found(volume: VolumeId) -> GuestOperationError {
-    GuestOperationError(format!("{volume} is no longer in the cluster"))
+fn not_found(volume: VolumeId) -> ReplicatedGuestError {
+    ReplicatedGuestError(format!("{volume} is no longer in the cluster"))
 }
 
 #[cfg(test)]

@@ -160,13 +160,13 @@ pub(super) struct LocalPools {
     node: NodeId,
     devices: PoolDevices,
     open: PoolOpener,
-    all: Mutex<HashMap<PoolId, LocalPoolRecord>>,
+    all: Mutex<HashMap<PoolId, PoolNameAndOpenState>>,
     incarnations: PoolIncarnations,
     /// Rises whenever an attempt to open a pool ends.
     opened: watch::Sender<u64>,
 }
 
-struct LocalPoolRecord {
+struct PoolNameAndOpenState {
     name: String,
     state: PoolOpenState,
 }
@@ -286,13 +286,13 @@ impl LocalPools {
                 (PoolOpenState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
             }
         };
-        all.insert(pool.id, LocalPoolRecord { name: pool.name.clone(), state });
+        all.insert(pool.id, PoolNameAndOpenState { name: pool.name.clone(), state });
         Err(error)
     }
 
     /// The pools that are open.
     pub(super) fn open_pools(&self) -> Vec<Pool> {
-        let open = |known: &LocalPoolRecord| match &known.state {
+        let open = |known: &PoolNameAndOpenState| match &known.state {
             PoolOpenState::Ready { pool, .. } => Some(pool.clone()),
             PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
         };
@@ -337,7 +337,7 @@ impl LocalPools {
     /// Returns the incarnations of the forgotten pools that were `removed`; `None`: all pools are known.
     fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<PoolIncarnation>> {
         // Dropped after the lock is released: closing a pool that hangs may block.
-        let forgotten: Vec<(PoolId, LocalPoolRecord)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
+        let forgotten: Vec<(PoolId, PoolNameAndOpenState)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
         let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
             PoolOpenState::Ready { incarnation, .. } => Some(incarnation.clone()),
             PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,

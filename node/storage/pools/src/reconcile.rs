@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use pollux_disk::{IoEngineKind, PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
 use pollux_state::{
-    ClusterState, Command, Outcome, VolumeCommand,
+    ApplyOutcome, ClusterState, Command, VolumeCommand,
     id::{PoolId, ReplicaId, VolumeId},
 };
-use pollux_volume::ReplicaPath;
+use pollux_volume::LocalReplicaOpenParams;
 
 use super::{NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, replica_name, wait_for_change};
 
@@ -53,7 +53,7 @@ struct DesiredReplica {
     /// It could not be used at this node's last attempt.
     failed: bool,
     /// Its location, or the reason why there is none. `None`: unknown, because its pool is being opened.
-    location: Option<Result<ReplicaPath, Arc<PoolOpenError>>>,
+    location: Option<Result<LocalReplicaOpenParams, Arc<PoolOpenError>>>,
 }
 
 impl NodeStorage {
@@ -126,7 +126,9 @@ impl NodeStorage {
                 let Some(pool) = pool else { continue };
                 let name = replica_name(volume.id, *id);
                 let location = match self.0.pools.try_get(pool) {
-                    Ok(pool) => Some(Ok(ReplicaPath { pool, name, engine: IoEngineKind::default(), rewind: None })),
+                    Ok(pool) => {
+                        Some(Ok(LocalReplicaOpenParams { pool, name, engine: IoEngineKind::default(), rewind: None }))
+                    }
                     Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
                     Err(error) => Some(Err(error)),
                 };
@@ -162,7 +164,7 @@ impl NodeStorage {
                 tracing::info!(%volume, %replica, size, "{what}");
                 reported.retain(|(of, _)| *of != replica);
                 let outcome = self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await;
-                matches!(outcome, Outcome::Done)
+                matches!(outcome, ApplyOutcome::Done)
             }
             Err(error) => {
                 let reason = error.to_string();
@@ -232,7 +234,7 @@ impl NodeStorage {
 }
 
 /// Creates a replica. An existing one was created by an earlier incarnation, which exited before it could report that.
-fn create(location: &ReplicaPath, size: u64) -> Result<(), PoolOperationError> {
+fn create(location: &LocalReplicaOpenParams, size: u64) -> Result<(), PoolOperationError> {
     match location.create(size) {
         Ok(()) => Ok(()),
         Err(ReplicaCreateError::Exists { .. }) => grow(location, size),
@@ -243,7 +245,7 @@ fn create(location: &ReplicaPath, size: u64) -> Result<(), PoolOperationError> {
 
 /// Extends a replica to the size of its volume. Never creates a missing one: an empty replica would pass for a complete
 /// one.
-fn grow(location: &ReplicaPath, size: u64) -> Result<(), PoolOperationError> {
+fn grow(location: &LocalReplicaOpenParams, size: u64) -> Result<(), PoolOperationError> {
     let missing = || PoolOperationError::Missing(location.name.clone(), location.pool.path().to_owned());
     let found = location.pool.find(&location.name).ok_or_else(missing)?;
     if let Some(reason) = &found.failed {

@@ -136,11 +136,11 @@ pub(super) struct ScrubTracker {
     settings: ScrubSettings,
     wall: WallClock,
     started_at: Instant,
-    all: Mutex<HashMap<VolumeId, VolumeScrub>>,
+    all: Mutex<HashMap<VolumeId, VolumeScrubProgress>>,
 }
 
 #[derive(Debug)]
-struct VolumeScrub {
+struct VolumeScrubProgress {
     pass: ScrubPass,
     /// The findings of this pass.
     found: ReplicaComparison,
@@ -156,9 +156,9 @@ impl ScrubTracker {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrub) -> T) -> T {
+    fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrubProgress) -> T) -> T {
         let pass = ScrubPass::new(self.now(), self.settings);
-        let fresh = VolumeScrub { pass, found: ReplicaComparison::default(), summary: None };
+        let fresh = VolumeScrubProgress { pass, found: ReplicaComparison::default(), summary: None };
         change(self.all.lock().entry(id).or_insert(fresh))
     }
 
@@ -183,7 +183,7 @@ impl ScrubTracker {
     pub(super) fn record_verify(&self, id: VolumeId, found: &ReplicaComparison) {
         let pass = ScrubPass::after(self.now(), self.settings);
         let summary = Some(ReplicaComparisonSummary::new(found, "verify", true, self.wall.now()));
-        self.update(id, |scrub| *scrub = VolumeScrub { pass, found: ReplicaComparison::default(), summary });
+        self.update(id, |scrub| *scrub = VolumeScrubProgress { pass, found: ReplicaComparison::default(), summary });
     }
 }
 

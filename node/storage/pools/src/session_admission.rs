@@ -8,7 +8,7 @@ use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
 };
-use pollux_volume::{ReplicaClaim, ReplicaPath, ReplicaSessionAuthorizer};
+use pollux_volume::{LocalReplicaOpenParams, ReplicaClaim, ReplicaSessionAuthorizer};
 use pollux_wire::rpc_error_codes::BoxError;
 
 use super::{NodeStorage, PoolOpenError, replica_name};
@@ -50,14 +50,14 @@ pub(super) enum ReplicaConnectError {
     #[error(transparent)]
     PoolFull(#[from] pollux_volume::PoolFull),
     #[error(transparent)]
-    Refused(#[from] pollux_volume::Refusal),
+    Refused(#[from] pollux_volume::SessionRefusal),
     #[error(transparent)]
     Remote(#[from] pollux_volume::RemoteReplicaOpenError),
 }
 
 #[async_trait]
 impl ReplicaSessionAuthorizer for NodeStorage {
-    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
+    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError> {
         if claim.owner.node != from {
             return Err(ReplicaConnectError::WrongNode(from, claim.owner).into());
         }
@@ -76,7 +76,7 @@ impl NodeStorage {
         &self,
         state: &ClusterState,
         claim: &ReplicaClaim,
-    ) -> Result<ReplicaPath, ReplicaConnectError> {
+    ) -> Result<LocalReplicaOpenParams, ReplicaConnectError> {
         let ReplicaClaim { volume: id, replica, generation, owner, size, .. } = *claim;
         let volume = state.volumes.get(&id).ok_or(ReplicaConnectError::VolumeNotFound(id))?;
         let name = || volume.name.clone();
@@ -106,6 +106,6 @@ impl NodeStorage {
             return Err(full.into());
         }
         let rewind = volume.rewind.as_ref().filter(|it| it.replica == replica).map(|it| it.generation);
-        Ok(ReplicaPath { pool, name: replica_name(id, replica), engine: IoEngineKind::default(), rewind })
+        Ok(LocalReplicaOpenParams { pool, name: replica_name(id, replica), engine: IoEngineKind::default(), rewind })
     }
 }

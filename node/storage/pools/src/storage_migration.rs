@@ -107,9 +107,9 @@ pub(super) fn rollback_candidates(volume: &Volume, here: &[ReplicaId], handover:
 /// The last proposal to end a migration. Its result depends only on the volume and the operation, so it is repeated
 /// only after one of them has changed: each proposal is an entry in every node's log.
 #[derive(Debug, Default)]
-struct VolumeMoveFinishProposal(Option<(Volume, bool)>);
+struct VolumeMoveFinishDedup(Option<(Volume, bool)>);
 
-impl VolumeMoveFinishProposal {
+impl VolumeMoveFinishDedup {
     /// The request to make `now`, if any. The old replica leaves the in-sync set first, so that the mirror does not miss
     /// it.
     fn due(&mut self, state: &ClusterState, it: &Volume, now: UnixMs) -> Option<Command> {
@@ -154,7 +154,7 @@ impl NodeStorage {
         let mut applied = self.0.consensus.watch();
         let mut compared: Option<(OpId, u64)> = None;
         let mut limited: Option<u64> = None;
-        let (mut finish, mut progress) = (VolumeMoveFinishProposal::default(), VolumeCopyStallDetector::default());
+        let (mut finish, mut progress) = (VolumeMoveFinishDedup::default(), VolumeCopyStallDetector::default());
         loop {
             let state = applied.borrow_and_update().state.clone();
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
@@ -179,7 +179,7 @@ impl NodeStorage {
                     retry_in = retiring_replicas(&state, it, self.0.wall.now()).1;
                     if let Some(command) = finish.due(&state, it, self.0.wall.now()) {
                         failpoints::at(failpoints::Failpoint::VolumeEnd).await;
-                        if let pollux_state::Outcome::Refused(why) = self.propose(command).await {
+                        if let pollux_state::ApplyOutcome::Refused(why) = self.propose(command).await {
                             tracing::info!(volume = it.name, %why, "the cluster refused to finish a storage migration");
                         }
                     }
@@ -238,7 +238,7 @@ impl NodeStorage {
         };
         let (volume, op, generation, version) = (it.id, moving.op, it.generation, it.version);
         let command = Command::Volume(VolumeCommand::Compared { volume, op, generation, version, comparison });
-        if let pollux_state::Outcome::Refused(why) = self.propose(command).await {
+        if let pollux_state::ApplyOutcome::Refused(why) = self.propose(command).await {
             tracing::info!(volume = it.name, %why, "the cluster refused the result of a comparison");
         }
         true
@@ -314,7 +314,7 @@ mod tests {
     use pollux_state::{
         id::PoolId,
         operation::Operation,
-        volume::{Pool, VerifiedReplicaCopy},
+        volume::{Pool, VolumeMoveRetention},
     };
 
     use super::*;
@@ -326,7 +326,7 @@ mod tests {
 
     /// A volume whose new replica was found equal, and whose old one has left the set.
     fn migrated() -> (ClusterState, Volume) {
-        let kept = Some(VerifiedReplicaCopy { since: 0, report: ReplicaCopyReport::default() });
+        let kept = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
         let moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
         let it = Volume { version: 5, moving, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
         let kind = OperationKind::MoveVolume {
@@ -347,7 +347,7 @@ mod tests {
 
     #[test]
     fn rejected_proposal_is_retried_only_after_a_change() {
-        let ((state, mut it), mut finish) = (migrated(), VolumeMoveFinishProposal::default());
+        let ((state, mut it), mut finish) = (migrated(), VolumeMoveFinishDedup::default());
         let asked = Some(Command::Volume(VolumeCommand::EndVolumeMove { volume: it.id, op: OP, version: 5 }));
         assert_eq!(finish.due(&state, &it, NOW), asked);
         // The log refused it, and makes unrelated decisions.
@@ -386,7 +386,7 @@ mod tests {
         let (other, _) = migrated();
         state.operations = other.operations;
         it = Volume { set: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
-        let kept = Some(VerifiedReplicaCopy { since: 0, report: ReplicaCopyReport::default() });
+        let kept = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
         it.moving = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), kept });
         assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [OLD]);
     }
@@ -433,6 +433,6 @@ mod tests {
     fn finish_waits_for_the_old_replica_to_leave() {
         let (state, mut it) = migrated();
         it.set.insert(OLD);
-        assert_eq!(VolumeMoveFinishProposal::default().due(&state, &it, NOW), None);
+        assert_eq!(VolumeMoveFinishDedup::default().due(&state, &it, NOW), None);
     }
 }

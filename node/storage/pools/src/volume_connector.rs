@@ -9,7 +9,7 @@ use pollux_failpoints::{
 };
 use pollux_link::PeerAddress;
 use pollux_state::{
-    Command, Outcome, Proposal, Refusal, VolumeCommand,
+    ApplyOutcome, Command, Proposal, Refusal, VolumeCommand,
     id::{Generation, ReplicaId, VolumeId},
 };
 use pollux_volume::{ConnectedReplica, InSyncSetChange, RemoteReplica, ReplicaClaim, ReplicaConnector};
@@ -59,7 +59,7 @@ impl ReplicaConnector for VolumeConnector {
             if matches!(command, Command::Volume(VolumeCommand::JoinSet { .. })) {
                 failpoints::at(failpoints::Failpoint::VolumeJoin).await;
             }
-            let Outcome::Refused(why) = volumes.propose(command).await else { return };
+            let ApplyOutcome::Refused(why) = volumes.propose(command).await else { return };
             // The set shows the change that made this one void, or will; or another writer has taken over.
             tracing::info!(%volume, %why, "the cluster refused a change of the in-sync set");
             let in_use = volumes.handle(volume).filter(|handle| handle.generation() == generation);
@@ -117,7 +117,7 @@ impl NodeStorage {
     }
 
     /// Proposes a command until the log has answered.
-    pub(super) async fn propose(&self, command: Command) -> Outcome {
+    pub(super) async fn propose(&self, command: Command) -> ApplyOutcome {
         self.commit(command).await.outcome
     }
 

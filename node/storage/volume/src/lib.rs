@@ -17,8 +17,8 @@
 pub mod fuzzing;
 
 mod activity_log;
-mod flash;
 mod local;
+mod nvram;
 mod qemu_drive;
 mod range_digest;
 mod registry;
@@ -29,10 +29,10 @@ mod session_refusal;
 mod undo_journal;
 mod volume;
 
-pub use flash::{
+pub use local::LocalReplica;
+pub use nvram::{
     FirmwareNvram, NvramInitError, NvramSaveObserver, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
 };
-pub use local::LocalReplica;
 pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
 pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
@@ -41,8 +41,10 @@ pub use session::{
     BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaOpenError,
     ReplicaSessionEndReason, serve,
 };
-pub use session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaPath, ReplicaSessionAuthorizer, ReplicaSessionId};
-pub use session_refusal::Refusal;
+pub use session_claim::{
+    LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer, ReplicaSessionId,
+};
+pub use session_refusal::SessionRefusal;
 pub use volume::{
     ConnectedReplica, InSyncSet, InSyncSetChange, ReplicaComparison, ReplicaConnector, ReplicaMismatch, ReplicaState,
     Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,

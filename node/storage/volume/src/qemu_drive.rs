@@ -33,7 +33,7 @@ pub struct QemuFacingDrive {
     in_flight: Vec<(DiskOpTag, Instant)>,
     /// Completed without the volume.
     completed: Vec<DiskOpCompletion>,
-    inserts: mpsc::Receiver<DriveInsertVolumeRequest>,
+    inserts: mpsc::Receiver<BindVolumeToDriveRequest>,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +72,7 @@ impl std::ops::Add for DriveStats {
     }
 }
 
-struct DriveInsertVolumeRequest {
+struct BindVolumeToDriveRequest {
     volume: Box<Volume>,
     done: oneshot::Sender<()>,
 }
@@ -80,7 +80,7 @@ struct DriveInsertVolumeRequest {
 /// Controls a [`QemuFacingDrive`].
 #[derive(Debug, Clone)]
 pub struct DriveHandle {
-    inserts: mpsc::Sender<DriveInsertVolumeRequest>,
+    inserts: mpsc::Sender<BindVolumeToDriveRequest>,
     shared: Arc<SharedDriveState>,
 }
 
@@ -112,7 +112,7 @@ impl QemuFacingDrive {
         }
     }
 
-    fn install(&mut self, DriveInsertVolumeRequest { volume, done }: DriveInsertVolumeRequest) {
+    fn install(&mut self, BindVolumeToDriveRequest { volume, done }: BindVolumeToDriveRequest) {
         // Requests in flight went to a volume under an earlier generation, which is gone: the device keeps them and
         // repeats them.
         let fenced = |(tag, _)| DiskOpCompletion { tag, result: Err(DiskError::Fenced) };
@@ -135,7 +135,7 @@ impl DriveHandle {
     /// Serves `volume` from here on. `false`: the drive is gone.
     pub async fn insert(&self, volume: Volume) -> bool {
         let (done, insert) = oneshot::channel();
-        self.inserts.send(DriveInsertVolumeRequest { volume: Box::new(volume), done }).await.is_ok()
+        self.inserts.send(BindVolumeToDriveRequest { volume: Box::new(volume), done }).await.is_ok()
             && insert.await.is_ok()
     }
 

@@ -28,14 +28,14 @@ use crate::{
     },
     local::{
         LocalReplica,
-        replica_server::ReplicaServer,
-        session_slot::{ReplicaSessionRevokeReason, ReplicaSessionSlot, drain},
+        replica_server::LocalReplicaIoHandler,
+        session_slot::{ReplicaServerSessionHold, ReplicaSessionRevokeReason, drain},
         shared_state::SharedReplicaState,
     },
     replica_client::{ReplicaReply, ReplicaRequest},
-    session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaPath},
-    session_refusal::Refusal,
-    undo_journal::UndoJournal,
+    session_claim::{LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim},
+    session_refusal::SessionRefusal,
+    undo_journal::DiskWriteUndoJournal,
 };
 
 /// Maximum time to close a replica that a session has left.
@@ -80,11 +80,11 @@ struct ReplicaRegistryEntries {
 #[derive(Debug, Default)]
 struct ReplicaRegistryEntry {
     /// The last session that was admitted.
-    slot: Option<Arc<ReplicaSessionSlot>>,
+    slot: Option<Arc<ReplicaServerSessionHold>>,
     /// The highest generation that was admitted.
     fence: Generation,
     /// The server between two sessions: taken from one, and not yet given to the next.
-    idle_server: Option<Box<ReplicaServer>>,
+    idle_server: Option<Box<LocalReplicaIoHandler>>,
     shared: SharedReplicaState,
     /// The generation whose writes may have to be undone.
     undo_generation: Generation,
@@ -105,7 +105,7 @@ pub fn boot_id() -> io::Result<String> {
 #[error("{}; the replica is waiting for free space", ReplicaOpError::NoSpace)]
 pub struct PoolFull;
 
-impl ReplicaPath {
+impl LocalReplicaOpenParams {
     /// Creates an empty replica of a volume of `size` bytes. Blocks on storage.
     ///
     /// # Errors
@@ -139,12 +139,12 @@ impl ReplicaRegistry {
     /// leaves the replica without a session.
     ///
     /// # Errors
-    /// See [`Refusal`].
+    /// See [`SessionRefusal`].
     pub async fn open(
         &self,
         claim: &ReplicaClaim,
-        location: &ReplicaPath,
-    ) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
+        location: &LocalReplicaOpenParams,
+    ) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
         self.open_at_epoch(claim, location, None).await
     }
 
@@ -152,13 +152,13 @@ impl ReplicaRegistry {
     /// back to that point. `None`: it stays as it is.
     ///
     /// # Errors
-    /// See [`Refusal`].
+    /// See [`SessionRefusal`].
     pub async fn open_at_epoch(
         &self,
         claim: &ReplicaClaim,
-        location: &ReplicaPath,
+        location: &LocalReplicaOpenParams,
         epoch: Option<u64>,
-    ) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
+    ) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
         let entry = self.entry(claim.replica)?;
         let mut entry = entry.lock().await;
         #[cfg(test)]
@@ -178,23 +178,23 @@ impl ReplicaRegistry {
         }
         let Some(server) = entry.idle_server.take() else { return Err(unavailable(claim, "it was closed meanwhile")) };
         let dirty_map = server.dirty_map().clone();
-        let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
+        let slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         let client = LocalReplica::new(slot);
         Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.inner.boot.clone(), written })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at
-    /// the next open, if [`ReplicaPath::rewind`] says so. False if there are none.
+    /// the next open, if [`LocalReplicaOpenParams::rewind`] says so. False if there are none.
     ///
     /// # Errors
-    /// See [`Refusal`].
+    /// See [`SessionRefusal`].
     pub async fn prepare_rewind(
         &self,
         claim: &ReplicaClaim,
-        location: &ReplicaPath,
+        location: &LocalReplicaOpenParams,
         epoch: u64,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, SessionRefusal> {
         let entry = self.entry(claim.replica)?;
         let mut entry = entry.lock().await;
         if entry.undo_generation >= claim.generation {
@@ -214,7 +214,7 @@ impl ReplicaRegistry {
         }
         let sidecars = entry.idle_server.as_ref().map(|server| server.sidecars());
         let Some(sidecars) = sidecars.filter(|_| !writes.is_empty()) else { return Ok(false) };
-        let stored = UndoJournal { generation: claim.generation, writes }.store(sidecars).await;
+        let stored = DiskWriteUndoJournal { generation: claim.generation, writes }.store(sidecars).await;
         stored.map(|()| true).map_err(|error| journal_failed(claim, &error))
     }
 
@@ -258,10 +258,10 @@ impl ReplicaRegistry {
         self.inner.tasks.wait().await;
     }
 
-    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaRegistryEntry>>, Refusal> {
+    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaRegistryEntry>>, SessionRefusal> {
         let mut entries = self.inner.entries.lock();
         if entries.closed {
-            return Err(Refusal::Unavailable { replica, why: "its node's daemon is being stopped".into() });
+            return Err(SessionRefusal::Unavailable { replica, why: "its node's daemon is being stopped".into() });
         }
         Ok(Arc::clone(entries.by_id.entry(replica).or_default()))
     }
@@ -269,7 +269,7 @@ impl ReplicaRegistry {
 
 impl ReplicaRegistryEntry {
     /// Fences older sessions, and leaves the replica open and idle in `idle_server`.
-    async fn admit(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
+    async fn admit(&mut self, claim: &ReplicaClaim, location: &LocalReplicaOpenParams) -> Result<(), SessionRefusal> {
         self.check_claim(claim)?;
         let why = revoke_reason(claim, self.fence);
         // Set before anything is awaited: the generation counts even if the caller gives up waiting.
@@ -297,11 +297,15 @@ impl ReplicaRegistryEntry {
     }
 
     /// Replays the undo journal if the log has committed it, and removes it in any case.
-    async fn finish_rewind(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
+    async fn finish_rewind(
+        &mut self,
+        claim: &ReplicaClaim,
+        location: &LocalReplicaOpenParams,
+    ) -> Result<(), SessionRefusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         let failed = |error| journal_failed(claim, &error);
-        let journal = UndoJournal::load(server.sidecars()).await.map_err(failed)?;
-        let Some(UndoJournal { generation, writes }) = journal else { return Ok(()) };
+        let journal = DiskWriteUndoJournal::load(server.sidecars()).await.map_err(failed)?;
+        let Some(DiskWriteUndoJournal { generation, writes }) = journal else { return Ok(()) };
         if location.rewind == Some(generation) {
             tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
             let writes = writes.into_iter().map(|(offset, piece)| {
@@ -316,11 +320,11 @@ impl ReplicaRegistryEntry {
             }
             self.shared.undo_log.lock().end_epoch(None);
         }
-        UndoJournal::remove(server.sidecars()).await.map_err(failed)
+        DiskWriteUndoJournal::remove(server.sidecars()).await.map_err(failed)
     }
 
     /// Checks that the claim is newer than everything that was admitted before.
-    fn check_claim(&self, claim: &ReplicaClaim) -> Result<(), Refusal> {
+    fn check_claim(&self, claim: &ReplicaClaim) -> Result<(), SessionRefusal> {
         let replica = claim.replica;
         if claim.generation < self.fence {
             return Err(fenced(claim, self.fence));
@@ -330,9 +334,9 @@ impl ReplicaRegistryEntry {
             return Ok(());
         }
         if last.owner != claim.owner {
-            return Err(Refusal::NotTheOwner { replica, generation: last.generation, owner: last.owner });
+            return Err(SessionRefusal::NotTheOwner { replica, generation: last.generation, owner: last.owner });
         }
-        if last.session > claim.session { Err(Refusal::Overtaken { replica }) } else { Ok(()) }
+        if last.session > claim.session { Err(SessionRefusal::Overtaken { replica }) } else { Ok(()) }
     }
 
     /// Takes the server from the current session, if any, and waits until nothing is in flight.
@@ -346,7 +350,7 @@ impl ReplicaRegistryEntry {
     }
 
     /// Records the claim's generation.
-    async fn raise_fence(&mut self, claim: &ReplicaClaim) -> Result<(), Refusal> {
+    async fn raise_fence(&mut self, claim: &ReplicaClaim) -> Result<(), SessionRefusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         server.raise_fence(claim.generation, SOLE_TAG);
         finish(server, Vec::new(), claim).await
@@ -354,7 +358,7 @@ impl ReplicaRegistryEntry {
 
     /// Undoes the writes after the end of an epoch. If this fails, the undone part stays undone, and the next attempt
     /// continues.
-    async fn roll_back(&mut self, claim: &ReplicaClaim, epoch: u64) -> Result<(), Refusal> {
+    async fn roll_back(&mut self, claim: &ReplicaClaim, epoch: u64) -> Result<(), SessionRefusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         let (began, mut steps) = (Instant::now(), 0_u64);
         loop {
@@ -376,7 +380,11 @@ impl ReplicaRegistryEntry {
 const SOLE_TAG: ReplicaOpTag = ReplicaOpTag(0);
 
 /// Waits for that request.
-async fn finish(server: &mut ReplicaServer, mut done: Vec<ReplicaReply>, claim: &ReplicaClaim) -> Result<(), Refusal> {
+async fn finish(
+    server: &mut LocalReplicaIoHandler,
+    mut done: Vec<ReplicaReply>,
+    claim: &ReplicaClaim,
+) -> Result<(), SessionRefusal> {
     poll_fn(|cx| {
         server.poll(cx, &mut done);
         if server.is_idle() { Poll::Ready(()) } else { Poll::Pending }
@@ -400,9 +408,9 @@ fn revoke_reason(claim: &ReplicaClaim, fence: Generation) -> ReplicaSessionRevok
 
 async fn open_server(
     claim: &ReplicaClaim,
-    location: &ReplicaPath,
+    location: &LocalReplicaOpenParams,
     shared: SharedReplicaState,
-) -> Result<ReplicaServer, Refusal> {
+) -> Result<LocalReplicaIoHandler, SessionRefusal> {
     let until = Instant::now() + CLOSE_TIMEOUT;
     let replica = loop {
         match location.pool.open_replica(&location.name, claim.size, location.engine).await {
@@ -427,11 +435,14 @@ async fn open_server(
         })
     });
     match opened.await {
-        Ok(Ok((log, replayed, capacity))) => {
-            Ok(ReplicaServer::new(Box::new(replica), ActivityLog::new(replayed, claim.size, capacity), log, shared))
-        }
+        Ok(Ok((log, replayed, capacity))) => Ok(LocalReplicaIoHandler::new(
+            Box::new(replica),
+            ActivityLog::new(replayed, claim.size, capacity),
+            log,
+            shared,
+        )),
         Ok(Err(error @ (ActivityLogError::Missing | ActivityLogError::Damaged(_)))) => {
-            Err(Refusal::OutOfUse { replica: claim.replica, why: error_chain(&error) })
+            Err(SessionRefusal::OutOfUse { replica: claim.replica, why: error_chain(&error) })
         }
         Ok(Err(error @ ActivityLogError::Io(_))) => Err(unavailable(claim, &error_chain(&error))),
         Err(error) => Err(unavailable(claim, &error.to_string())),
@@ -448,27 +459,27 @@ fn is_permanent(error: &ActivityLogError) -> bool {
     }
 }
 
-fn open_refusal(claim: &ReplicaClaim, error: &ReplicaOpenError) -> Refusal {
+fn open_refusal(claim: &ReplicaClaim, error: &ReplicaOpenError) -> SessionRefusal {
     let (replica, why) = (claim.replica, error_chain(error));
     match error {
         ReplicaOpenError::NotFound { .. }
         | ReplicaOpenError::NotAReplica { .. }
         | ReplicaOpenError::WrongSize { .. }
-        | ReplicaOpenError::Failed { .. } => Refusal::OutOfUse { replica, why },
-        ReplicaOpenError::Busy { .. } | ReplicaOpenError::Io { .. } => Refusal::Unavailable { replica, why },
+        | ReplicaOpenError::Failed { .. } => SessionRefusal::OutOfUse { replica, why },
+        ReplicaOpenError::Busy { .. } | ReplicaOpenError::Io { .. } => SessionRefusal::Unavailable { replica, why },
     }
 }
 
-fn journal_failed(claim: &ReplicaClaim, error: &io::Error) -> Refusal {
+fn journal_failed(claim: &ReplicaClaim, error: &io::Error) -> SessionRefusal {
     unavailable(claim, &format!("its undo journal cannot be used: {error}"))
 }
 
-fn fenced(claim: &ReplicaClaim, seen: Generation) -> Refusal {
-    Refusal::Fenced { replica: claim.replica, generation: claim.generation, seen }
+fn fenced(claim: &ReplicaClaim, seen: Generation) -> SessionRefusal {
+    SessionRefusal::Fenced { replica: claim.replica, generation: claim.generation, seen }
 }
 
-fn unavailable(claim: &ReplicaClaim, why: &str) -> Refusal {
-    Refusal::Unavailable { replica: claim.replica, why: why.to_owned() }
+fn unavailable(claim: &ReplicaClaim, why: &str) -> SessionRefusal {
+    SessionRefusal::Unavailable { replica: claim.replica, why: why.to_owned() }
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ fn release(stalled: &SharedStalledIo) {
 
 struct ReplicaRegistryFixture {
     directory: tempfile::TempDir,
-    location: ReplicaPath,
+    location: LocalReplicaOpenParams,
     registry: ReplicaRegistry,
 }
 
@@ -79,7 +79,8 @@ impl ReplicaRegistryFixture {
     fn new(fault: Option<InjectedFencingDefect>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let location = ReplicaPath { pool, name: "v".to_owned(), engine: IoEngineKind::Threads, rewind: None };
+        let location =
+            LocalReplicaOpenParams { pool, name: "v".to_owned(), engine: IoEngineKind::Threads, rewind: None };
         location.create(SIZE).unwrap();
         let inner = Arc::new(ReplicaRegistryInner { fault, ..ReplicaRegistryInner::default() });
         Self { directory, location, registry: ReplicaRegistry { inner } }
@@ -96,12 +97,13 @@ impl ReplicaRegistryFixture {
         let entry = self.registry.entry(REPLICA).unwrap();
         let mut entry = entry.lock().await;
         let activity = ActivityLog::new(replayed, SIZE, capacity);
-        let server = ReplicaServer::new(Box::new(StallingDisk(stalled.clone())), activity, log, entry.shared.clone());
+        let server =
+            LocalReplicaIoHandler::new(Box::new(StallingDisk(stalled.clone())), activity, log, entry.shared.clone());
         entry.idle_server = Some(Box::new(server));
         stalled
     }
 
-    async fn open(&self, claim: &ReplicaClaim) -> Result<LocalReplica, Refusal> {
+    async fn open(&self, claim: &ReplicaClaim) -> Result<LocalReplica, SessionRefusal> {
         self.registry.open(claim, &self.location).await.map(|opened| opened.client)
     }
 
@@ -170,7 +172,7 @@ impl ReplicaRegistry {
         };
         if takes_the_server {
             let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
-            slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
+            slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
             entry.slot = Some(slot.clone());
         }
         let dirty_map = pollux_mirror::ReplicaDirtyBitmaps::default();
@@ -182,7 +184,7 @@ async fn check_stale_open(fault: Option<InjectedFencingDefect>) -> Result<(), St
     let fixture = ReplicaRegistryFixture::new(fault);
     let _newer = fixture.open(&claim(1, 6)).await.unwrap();
     match fixture.open(&claim(2, 5)).await {
-        Err(Refusal::Fenced { seen: Generation(6), .. }) => Ok(()),
+        Err(SessionRefusal::Fenced { seen: Generation(6), .. }) => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
@@ -262,7 +264,7 @@ async fn cancelled_open_leaves_the_replica_usable() {
     assert!(tokio::time::timeout(Duration::from_millis(1), fixture.open(&impatient)).await.is_err());
     // The newer generation counts although its caller gave up, so the older one has no right any more.
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(matches!(refused, Refusal::Fenced { seen: Generation(6), .. }), "{refused}");
+    assert!(matches!(refused, SessionRefusal::Fenced { seen: Generation(6), .. }), "{refused}");
     release(&stalled);
     let mut next = fixture.open(&claim(2, 6)).await.unwrap();
     next.submit(write(9));
@@ -282,7 +284,7 @@ async fn close_drains_io_and_releases_the_replica() {
     tokio::time::timeout(TEST_TIMEOUT, closing).await.expect("the test hangs");
     fixture.location.pool.delete("v").unwrap();
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(matches!(&refused, Refusal::Unavailable { why, .. } if why.contains("stopped")), "{refused}");
+    assert!(matches!(&refused, SessionRefusal::Unavailable { why, .. } if why.contains("stopped")), "{refused}");
 }
 
 #[tokio::test]
@@ -311,11 +313,11 @@ async fn write_fails_when_the_log_has_no_space() {
     assert_eq!(fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await, None);
     // The log has no space for the fence either.
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(matches!(&refused, Refusal::Unavailable { why, .. } if why == "the pool is full"), "{refused}");
+    assert!(matches!(&refused, SessionRefusal::Unavailable { why, .. } if why == "the pool is full"), "{refused}");
     let waits = fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await.expect("it ran out of space");
     assert!(waits.to_string().starts_with("the pool is full"), "{waits}");
     let server = fixture.registry.entry(REPLICA).unwrap().lock().await.idle_server.take().unwrap();
-    let slot = ReplicaSessionSlot::new(claim(1, 5), server, TaskTracker::new());
+    let slot = ReplicaServerSessionHold::new(claim(1, 5), server, TaskTracker::new());
     let mut replica = LocalReplica::new(slot);
     replica.submit(write(1));
     let done = poll_until(&mut replica, |done| done.len() == 1).await.unwrap();
@@ -328,18 +330,21 @@ async fn log_write_error_fails_the_replica_permanently() {
     let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::open("/dev/null").unwrap())).await;
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    let Refusal::Unavailable { why, .. } = refused else { panic!("{refused}") };
+    let SessionRefusal::Unavailable { why, .. } = refused else { panic!("{refused}") };
     assert!(why.contains("writing its log failed"), "{why}");
     let mark = fixture.directory.path().join("v/failed");
     let refused = loop {
         let refused = fixture.open(&claim(1, 5)).await.map(drop).unwrap_err();
-        if !matches!(refused, Refusal::Unavailable { .. }) {
+        if !matches!(refused, SessionRefusal::Unavailable { .. }) {
             break refused;
         }
         // The task that records the failure still has the replica.
         tokio::task::yield_now().await;
     };
-    assert!(matches!(&refused, Refusal::OutOfUse { why, .. } if why.contains("writing its log failed")), "{refused}");
+    assert!(
+        matches!(&refused, SessionRefusal::OutOfUse { why, .. } if why.contains("writing its log failed")),
+        "{refused}"
+    );
     assert!(mark.exists() && stalled.lock().held.is_empty());
 }
 
@@ -352,18 +357,18 @@ async fn damaged_or_missing_log_is_reported() {
 
     fs::remove_file(&path).unwrap();
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert_eq!(refused, Refusal::OutOfUse { replica: REPLICA, why: "it has no log".into() });
+    assert_eq!(refused, SessionRefusal::OutOfUse { replica: REPLICA, why: "it has no log".into() });
 
     let mut damaged = intact.clone();
     damaged[60] ^= 1;
     fs::write(&path, &damaged).unwrap();
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(matches!(&refused, Refusal::OutOfUse { why, .. } if why.contains("is damaged")), "{refused}");
+    assert!(matches!(&refused, SessionRefusal::OutOfUse { why, .. } if why.contains("is damaged")), "{refused}");
     // The pool reports the damage too, and restoring the log does not make the replica sound.
     fs::write(&path, &intact).unwrap();
     assert!(fixture.location.pool.list().unwrap()[0].failed.as_ref().unwrap().contains("is damaged"));
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(matches!(refused, Refusal::OutOfUse { .. }), "{refused}");
+    assert!(matches!(refused, SessionRefusal::OutOfUse { .. }), "{refused}");
 }
 
 /// Makes one request and waits for the answer.

@@ -44,7 +44,7 @@ impl ReplicaClaim {
 
 /// The location of a local replica, and how to open it.
 #[derive(Debug, Clone)]
-pub struct ReplicaPath {
+pub struct LocalReplicaOpenParams {
     /// Its pool.
     pub pool: Pool,
     /// Its name in the pool.
@@ -74,5 +74,5 @@ pub struct OpenedReplicaSession<S> {
 #[async_trait]
 pub trait ReplicaSessionAuthorizer: Send + Sync {
     /// Returns the replica's location, or the reason why `from` may not open it. `claim.owner.node` is `from`.
-    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<ReplicaPath, BoxError>;
+    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError>;
 }

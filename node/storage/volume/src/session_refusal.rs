@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The reason why a replica session is refused. Sent between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum SessionRefusal {
     /// The replica has seen a newer generation: another writer has taken over permanently (safety rule 4).
     #[error("{replica} has seen {seen} of its volume, and {generation} is older: another writer has taken over")]
     Fenced {

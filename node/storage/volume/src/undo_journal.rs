@@ -9,7 +9,7 @@
 use std::io;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use pollux_disk::{ReadSegment, SidecarFiles};
+use pollux_disk::{LockedReplicaDirectory, ReadSegment};
 use pollux_wire::id::Generation;
 
 const NAME: &str = "undo";
@@ -18,24 +18,24 @@ const MAGIC: &[u8] = b"PLXUNDO1";
 const BYTES_MAX: u64 = 512 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct UndoJournal {
+pub(crate) struct DiskWriteUndoJournal {
     pub(crate) generation: Generation,
     /// Offsets and their old content, in the order in which they are written.
     pub(crate) writes: Vec<(u64, ReadSegment)>,
 }
 
-impl UndoJournal {
-    pub(crate) async fn store(self, sidecars: SidecarFiles) -> io::Result<()> {
+impl DiskWriteUndoJournal {
+    pub(crate) async fn store(self, sidecars: LockedReplicaDirectory) -> io::Result<()> {
         tokio::task::spawn_blocking(move || sidecars.replace(NAME, &self.encode()).map(drop)).await?
     }
 
-    pub(crate) async fn load(sidecars: SidecarFiles) -> io::Result<Option<Self>> {
+    pub(crate) async fn load(sidecars: LockedReplicaDirectory) -> io::Result<Option<Self>> {
         let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged, or from a newer version");
         let decode = move |(_, bytes): (_, Vec<u8>)| Self::decode(bytes.into()).ok_or_else(damaged);
         tokio::task::spawn_blocking(move || sidecars.read(NAME, BYTES_MAX)?.map(decode).transpose()).await?
     }
 
-    pub(crate) async fn remove(sidecars: SidecarFiles) -> io::Result<()> {
+    pub(crate) async fn remove(sidecars: LockedReplicaDirectory) -> io::Result<()> {
         tokio::task::spawn_blocking(move || sidecars.remove(NAME)).await?
     }
 
@@ -85,14 +85,14 @@ mod tests {
     #[test]
     fn the_format_is_fixed_and_damage_is_found() {
         let writes = vec![(2, ReadSegment::Data(Bytes::from_static(b"x"))), (3, ReadSegment::Zeroes(4))];
-        let journal = UndoJournal { generation: Generation(7), writes };
+        let journal = DiskWriteUndoJournal { generation: Generation(7), writes };
         let bytes = file(b"\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x02\0\0\0\x01\x01x\0\0\0\0\0\0\0\x03\0\0\0\x04\0");
-        assert_eq!(UndoJournal::decode(bytes.clone().into()), Some(journal));
+        assert_eq!(DiskWriteUndoJournal::decode(bytes.clone().into()), Some(journal));
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1;
-            assert_eq!(UndoJournal::decode(flipped.into()), None);
-            assert_eq!(UndoJournal::decode(bytes[..at].to_vec().into()), None);
+            assert_eq!(DiskWriteUndoJournal::decode(flipped.into()), None);
+            assert_eq!(DiskWriteUndoJournal::decode(bytes[..at].to_vec().into()), None);
         }
     }
 
@@ -100,7 +100,7 @@ mod tests {
         #[test]
         fn decoded_journal_reencodes_identically(body in prop::collection::vec(prop_oneof![4 => Just(0), 1 => 0_u8..3], 0..64)) {
             let bytes = file(&body);
-            prop_assert!(UndoJournal::decode(bytes.clone().into()).is_none_or(|journal| journal.encode() == bytes));
+            prop_assert!(DiskWriteUndoJournal::decode(bytes.clone().into()).is_none_or(|journal| journal.encode() == bytes));
         }
     }
 }

@@ -5,7 +5,7 @@ use pollux_disk::ReadSegment;
 use pollux_mirror::{
     EXTENT_BYTES, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag, WriteKind,
 };
-use pollux_volume::{Refusal, RemoteReplica, RemoteReplicaOpenError, ReplicaClient as _, ReplicaRequest};
+use pollux_volume::{RemoteReplica, RemoteReplicaOpenError, ReplicaClient as _, ReplicaRequest, SessionRefusal};
 use pollux_wire::id::ReplicaId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,13 +121,16 @@ async fn an_older_generation_is_refused_also_in_the_middle_of_its_session() {
     assert_eq!(read(&mut newer, 0..4096).await, pattern(4096, 2));
 
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap_err();
-    assert!(matches!(refused, RemoteReplicaOpenError::Refused { refusal: Refusal::Fenced { .. }, .. }), "{refused}");
+    assert!(
+        matches!(refused, RemoteReplicaOpenError::Refused { refusal: SessionRefusal::Fenced { .. }, .. }),
+        "{refused}"
+    );
     // The fence survives a daemon restart.
     drop(newer);
     b.service.registry.close().await;
     let next = pollux_volume::ReplicaRegistry::new("a boot".to_owned());
     let refused = next.open(&claim(1, 5), &b.service.location).await.unwrap_err();
-    assert!(matches!(refused, Refusal::Fenced { .. }), "{refused}");
+    assert!(matches!(refused, SessionRefusal::Fenced { .. }), "{refused}");
     next.open(&claim(2, 6), &b.service.location).await.unwrap();
 }
 
@@ -143,9 +146,12 @@ async fn a_newer_session_of_the_same_owner_ends_the_older_one() {
 
     // An older request that was delayed.
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &before).await.unwrap_err();
-    assert!(matches!(refused, RemoteReplicaOpenError::Refused { refusal: Refusal::Overtaken { .. }, .. }), "{refused}");
+    assert!(
+        matches!(refused, RemoteReplicaOpenError::Refused { refusal: SessionRefusal::Overtaken { .. }, .. }),
+        "{refused}"
+    );
     let refused = b.service.registry.open(&claim(2, 5), &b.service.location).await.unwrap_err();
-    assert!(matches!(refused, Refusal::NotTheOwner { .. }), "{refused}");
+    assert!(matches!(refused, SessionRefusal::NotTheOwner { .. }), "{refused}");
     assert_eq!(read(&mut newer, 0..512).await, vec![0; 512]);
 }
 

@@ -18,8 +18,8 @@ use pollux_disk::{
 };
 use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaOp, ReplicaOpError, VolumeTakeoverError};
 use pollux_volume::{
-    ConnectedReplica, InSyncSet, InSyncSetChange, QemuFacingDrive, ReplicaClaim, ReplicaClient, ReplicaConnector,
-    ReplicaPath, ReplicaRegistry, ReplicaReply, ReplicaSessionLost, Volume, VolumeHandle, VolumeHandover,
+    ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, QemuFacingDrive, ReplicaClaim, ReplicaClient,
+    ReplicaConnector, ReplicaRegistry, ReplicaReply, ReplicaSessionLost, Volume, VolumeHandle, VolumeHandover,
     VolumeStartError, VolumeStartParams,
 };
 use pollux_wire::{
@@ -44,7 +44,7 @@ struct VolumeFixture {
 
 struct VolumeFixtureInner {
     registry: Mutex<ReplicaRegistry>,
-    locations: BTreeMap<ReplicaId, ReplicaPath>,
+    locations: BTreeMap<ReplicaId, LocalReplicaOpenParams>,
     cut: watch::Sender<BTreeSet<ReplicaId>>,
     full: watch::Sender<BTreeSet<ReplicaId>>,
     /// Number of requests for a digest.
@@ -172,8 +172,12 @@ impl VolumeFixture {
             let path = dir.path().join(id.to_string());
             std::fs::create_dir(&path).unwrap();
             let pool = Pool::open(&path).unwrap();
-            let location =
-                ReplicaPath { pool, name: format!("volume-1-{id}"), engine: IoEngineKind::default(), rewind: None };
+            let location = LocalReplicaOpenParams {
+                pool,
+                name: format!("volume-1-{id}"),
+                engine: IoEngineKind::default(),
+                rewind: None,
+            };
             location.create(SIZE).unwrap();
             locations.insert(id, location);
         }

@@ -22,8 +22,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use nix::sched::{CloneFlags, unshare};
 use pollux_bench::{BenchRow, median};
-use pollux_chaos::cancellation_flag::CancellationFlag;
-use pollux_net::{KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortTask, QemuTapWire, Tap};
+use pollux_chaos::cancellation_flag::ChaosRunCancellationFlag;
+use pollux_net::{KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, Tap};
 use pollux_probe::{
     guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT},
     interface_counters,
@@ -230,7 +230,7 @@ impl NicGateBenchGuest {
         let port = match backend {
             BenchedNicBackend::Gate => {
                 let _entered = runtime.enter();
-                let (ours, theirs) = runtime.block_on(QemuTapWire::open(true))?;
+                let (ours, theirs) = runtime.block_on(NicPortQemuEndpoint::open(true))?;
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
                 let number = theirs.as_fd().as_raw_fd();
                 command.args(["-netdev", &format!("tap,id=net0,fd={number}")]);
@@ -268,13 +268,13 @@ impl NicGateBenchGuest {
 
 /// Renews a port's fence, as a live daemon does.
 struct NicFenceRenewer {
-    stop: CancellationFlag,
+    stop: ChaosRunCancellationFlag,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl NicFenceRenewer {
     fn start(port: NicPortHandle) -> Self {
-        let stop = CancellationFlag::default();
+        let stop = ChaosRunCancellationFlag::default();
         let stopped = stop.clone();
         let renew = move || {
             while !stopped.is_set() {
@@ -362,7 +362,7 @@ fn from_guest(machine: &NicGateBenchGuest, case: NicTrafficCase, length: Duratio
 /// The host sends; the guest counts what its NIC received.
 fn to_guest(machine: &NicGateBenchGuest, case: NicTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let to = SocketAddr::from((GUEST, DISCARD_PORT));
-    let stop = CancellationFlag::default();
+    let stop = ChaosRunCancellationFlag::default();
     let stopped = stop.clone();
     // Read before and after, since a flooded guest cannot respond.
     let before = guest_counters()?;

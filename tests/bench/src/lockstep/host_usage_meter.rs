@@ -21,7 +21,7 @@ pub(super) struct HostCounters {
 
 /// Usage per second between two readings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct HostUsage {
+pub(crate) struct BenchHostUsageRates {
     /// Of all CPUs of this machine, in percent.
     pub(super) cpu_percent: f64,
     /// From the guest's node to the others.
@@ -44,7 +44,7 @@ impl HostCounters {
         Ok(Self { at: Instant::now(), busy, ticks, sent_bytes, faults })
     }
 
-    pub(super) fn since(&self, testbed: &BenchTestbed) -> Result<HostUsage> {
+    pub(super) fn since(&self, testbed: &BenchTestbed) -> Result<BenchHostUsageRates> {
         let now = Self::read(testbed)?;
         let seconds = (now.at - self.at).as_secs_f64();
         let faults = now.faults.zip(self.faults).map(|(now, then)| now.saturating_sub(then));
@@ -54,7 +54,7 @@ impl HostCounters {
         } else {
             None
         };
-        Ok(HostUsage {
+        Ok(BenchHostUsageRates {
             cpu_percent: 100.0 * (now.busy - self.busy) as f64 / (now.ticks - self.ticks).max(1) as f64,
             link_mb_per_s: (now.sent_bytes - self.sent_bytes) as f64 / 1e6 / seconds,
             faults_per_s,

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use pollux_bench::{BenchRow, MedianAndRange};
 
-use super::host_usage_meter::HostUsage;
+use super::host_usage_meter::BenchHostUsageRates;
 use crate::comparison::{self, cells};
 
 /// The peer name of the unprotected guest.
@@ -12,7 +12,7 @@ const PEER: &str = "unprotected";
 
 /// One measurement.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LockstepSample {
+pub(crate) struct LockstepBenchSample {
     /// Median request latency.
     pub(super) p50: Duration,
     /// 99th percentile request latency.
@@ -24,10 +24,10 @@ pub(crate) struct LockstepSample {
     /// Duration of the CPU-bound job.
     pub(super) compute: Duration,
     /// Host resource usage.
-    pub(super) usage: HostUsage,
+    pub(super) usage: BenchHostUsageRates,
 }
 
-impl LockstepSample {
+impl LockstepBenchSample {
     fn values(&self) -> Vec<(&'static str, f64)> {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let mut values = vec![
@@ -45,7 +45,7 @@ impl LockstepSample {
     }
 }
 
-impl fmt::Display for LockstepSample {
+impl fmt::Display for LockstepBenchSample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.values().iter().try_for_each(|(name, value)| write!(f, "{name} {value:.2}  "))
     }
@@ -53,7 +53,7 @@ impl fmt::Display for LockstepSample {
 
 /// One metric with and without lockstep.
 #[derive(Debug, Clone)]
-pub(crate) struct LockstepComparison {
+pub(crate) struct LockstepOverheadMetric {
     case: &'static str,
     metric: &'static str,
     protected: MedianAndRange,
@@ -63,30 +63,30 @@ pub(crate) struct LockstepComparison {
 
 pub(super) fn compare(
     case: &'static str,
-    protected: &[LockstepSample],
-    unprotected: &[LockstepSample],
-) -> Vec<LockstepComparison> {
-    let metrics = protected.first().map(LockstepSample::values).into_iter().flatten();
-    let spread = |all: &[LockstepSample], metric: &str| {
-        let values = all.iter().flat_map(LockstepSample::values);
+    protected: &[LockstepBenchSample],
+    unprotected: &[LockstepBenchSample],
+) -> Vec<LockstepOverheadMetric> {
+    let metrics = protected.first().map(LockstepBenchSample::values).into_iter().flatten();
+    let spread = |all: &[LockstepBenchSample], metric: &str| {
+        let values = all.iter().flat_map(LockstepBenchSample::values);
         MedianAndRange::from_samples(values.filter(|(name, _)| *name == metric).map(|(_, value)| value))
     };
     let both = |(metric, _)| {
         let (protected, unprotected) = (spread(protected, metric)?, spread(unprotected, metric));
-        Some(LockstepComparison { case, metric, protected, unprotected })
+        Some(LockstepOverheadMetric { case, metric, protected, unprotected })
     };
     metrics.filter_map(both).collect()
 }
 
-pub(crate) fn rows(comparisons: &[LockstepComparison]) -> Vec<BenchRow> {
-    let row = |it: &LockstepComparison| {
+pub(crate) fn rows(comparisons: &[LockstepOverheadMetric]) -> Vec<BenchRow> {
+    let row = |it: &LockstepOverheadMetric| {
         Some(BenchRow::new(it.case, it.metric, it.protected.median, it.unprotected?.median, PEER))
     };
     comparisons.iter().filter_map(row).collect()
 }
 
 /// Medians, with the range in parentheses.
-pub(crate) fn table(comparisons: &[LockstepComparison]) -> String {
+pub(crate) fn table(comparisons: &[LockstepOverheadMetric]) -> String {
     let rows = comparisons.iter().map(|it| {
         let [median, range] = cells(it.protected, 2);
         let [alone, alone_range] = it.unprotected.map(|alone| cells(alone, 2)).unwrap_or_default();
@@ -97,9 +97,9 @@ pub(crate) fn table(comparisons: &[LockstepComparison]) -> String {
 }
 
 /// One line for each delay that lockstep adds.
-pub(crate) fn verdicts(comparisons: &[LockstepComparison]) -> Vec<String> {
-    let added = |it: &&LockstepComparison| it.metric.starts_with("request_ms");
-    let line = |it: &LockstepComparison| {
+pub(crate) fn verdicts(comparisons: &[LockstepOverheadMetric]) -> Vec<String> {
+    let added = |it: &&LockstepOverheadMetric| it.metric.starts_with("request_ms");
+    let line = |it: &LockstepOverheadMetric| {
         Some(format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.unprotected?.median))
     };
     comparisons.iter().filter(added).filter_map(line).collect()
@@ -111,13 +111,18 @@ mod tests {
 
     #[test]
     fn rows_compare_matching_metrics() {
-        let sample = |ms: u64| LockstepSample {
+        let sample = |ms: u64| LockstepBenchSample {
             p50: Duration::from_millis(ms),
             p99: Duration::from_millis(2 * ms),
             pause_ms: None,
             per_s: 100.0,
             compute: Duration::from_millis(500),
-            usage: HostUsage { cpu_percent: 50.0, link_mb_per_s: 2.0, faults_per_s: None, faults_per_epoch: None },
+            usage: BenchHostUsageRates {
+                cpu_percent: 50.0,
+                link_mb_per_s: 2.0,
+                faults_per_s: None,
+                faults_per_epoch: None,
+            },
         };
         let rows = rows(&compare("idle", &[sample(30), sample(40), sample(50)], &[sample(1)]));
         assert_eq!(rows[0], BenchRow::new("idle", "request_ms_p50", 40.0, 1.0, PEER));

@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 use super::BenchDiskMigrator;
 use crate::{
-    disk_server,
-    migrator::{
+    compared_migrators::{
         qemu_command_line::{BenchQemuConfig, BenchQemuDisk, DISK, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
     },
+    disk_server,
     testbed::{BenchTestbed, node_address},
 };
 

@@ -5,9 +5,9 @@ use std::{fmt::Debug, str};
 use percent_encoding::percent_decode_str;
 use pollux_api::{
     AddPool, AddReplica, ApiError, AttachVolume, ClusterView, CreateVm, CreateVolume, DeleteVolume, EventsView,
-    ExportVolume, GrowVolume, ImportVm, ImportVolume, MigrateVm, MoveVolume, NodeView, OperationView, PoolView,
-    Preflight, PreflightView, ReleaseVm, RemoveNode, RemovedView, StartVm, StopVm, TakeBack, TokenRequest, TokenView,
-    VmView, VolumeView, WhyView,
+    ExportVolume, GrowVolume, ImportVm, ImportVolume, JoinTokenRequest, JoinTokenView, MigrateVm, MoveVolume, NodeView,
+    OperationView, PlacementExplanationView, PoolView, Preflight, PreflightView, ReleaseLostVmRequest, RemoveNode,
+    RemovedView, StartVm, StopVm, TakeBack, VmView, VolumeView,
     request_codec::{ConsoleQuery, ReadQuery, body, segment},
 };
 use pollux_state::{
@@ -86,11 +86,11 @@ fn check_path_segment(text: &str) {
 pub(crate) fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 32 {
-        0 => _ = check_request::<TokenRequest>(bytes),
+        0 => _ = check_request::<JoinTokenRequest>(bytes),
         1 => _ = check_request::<RemoveNode>(bytes),
         2 => _ = check_request::<StartVm>(bytes),
         3 => _ = check_request::<StopVm>(bytes),
-        4 => _ = check_request::<ReleaseVm>(bytes),
+        4 => _ = check_request::<ReleaseLostVmRequest>(bytes),
         5 => _ = check_request::<TakeBack>(bytes),
         6 => _ = check_request::<MigrateVm>(bytes),
         7 => _ = check_request::<Preflight>(bytes),
@@ -102,8 +102,8 @@ pub(crate) fn run(bytes: &[u8]) {
         13 => check_response::<VmView>(bytes),
         14 => check_response::<OperationView>(bytes),
         15 => check_response::<PreflightView>(bytes),
-        16 => check_response::<WhyView>(bytes),
-        17 => check_response::<TokenView>(bytes),
+        16 => check_response::<PlacementExplanationView>(bytes),
+        17 => check_response::<JoinTokenView>(bytes),
         18 if bytes.starts_with(b"v") => {
             check_request::<ImportVm>(&bytes[1..]).into_iter().for_each(|request| check_create_vm(request.vm));
         }

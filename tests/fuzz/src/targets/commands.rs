@@ -12,7 +12,7 @@ use pollux_state::{
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, VmId, VolumeId},
     invariant,
     limits::NIC_MTU_DEFAULT,
-    node::HostInfo,
+    node::HostCapabilities,
     operation::{MigrationOptions, MigrationReport, OperationKind, VolumeMigratingWithVm},
     vm::{
         AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, Nic, VmPlacementPriority, VmSpec,
@@ -75,7 +75,7 @@ impl FuzzedProposalLog {
             log.propose(first, START_TIME, Command::Join { secret_hash, name, address, key });
         }
         for node in 1..=3 {
-            let (after, address, info) = (Incarnation(0), address(node), HostInfo::default());
+            let (after, address, info) = (Incarnation(0), address(node), HostCapabilities::default());
             log.propose(NodeId(node), START_TIME, Command::StartIncarnation { after, address, facts: info });
         }
         log.with_disks()
@@ -230,8 +230,8 @@ fn migration_options(input: &mut Unstructured<'_>) -> Result<MigrationOptions> {
     Ok(MigrationOptions { blackout_ms_max, bandwidth, throttle: input.arbitrary()?, warm: input.arbitrary()? })
 }
 
-fn host_info(input: &mut Unstructured<'_>) -> Result<HostInfo> {
-    let mut info = HostInfo { memory_mib: input.arbitrary()?, ..HostInfo::default() };
+fn host_info(input: &mut Unstructured<'_>) -> Result<HostCapabilities> {
+    let mut info = HostCapabilities { memory_mib: input.arbitrary()?, ..HostCapabilities::default() };
     if input.ratio(1, 4)? {
         info.version = text(input)?;
         info.bridges.push(text(input)?);

@@ -16,7 +16,7 @@ use pollux_agent::{
 use pollux_daemon::{begin_incarnation, bootstrap_cluster, confirm_current};
 use pollux_link::{QuicEndpoint, QuicEndpointOptions, simulated_socket};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
-use pollux_state::{Proposal, feature_level::LEVEL, id::Owner, node::HostInfo, vm::Vm};
+use pollux_state::{Proposal, feature_level::LEVEL, id::Owner, node::HostCapabilities, vm::Vm};
 use pollux_vm::VmTimeouts;
 use tokio::{
     sync::{mpsc, watch},
@@ -213,15 +213,15 @@ async fn serve(
     Ok(())
 }
 
-fn host_info(level: u32) -> HostInfo {
-    HostInfo {
+fn host_info(level: u32) -> HostCapabilities {
+    HostCapabilities {
         version: "simulated".into(),
         kernel: "simulated".into(),
         qemu: "simulated".into(),
         accelerator: "tcg".into(),
         memory_mib: 4_096,
         processors: 2,
-        ..HostInfo::default()
+        ..HostCapabilities::default()
     }
     .with_level(level)
 }

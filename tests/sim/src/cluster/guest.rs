@@ -8,7 +8,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pollux_memory::PageSet;
-use pollux_replication::{GuestOperationError, PagedMemory};
+use pollux_replication::{PagedMemory, ReplicatedGuestError};
 use pollux_wire::limits::PAGE_BYTES;
 
 use super::safety_recorder::SafetyRecorder;
@@ -67,7 +67,7 @@ impl PagedMemory for SimMemory {
         }
     }
 
-    fn write(&self, first: u64, content: &[u8]) -> Result<(), GuestOperationError> {
+    fn write(&self, first: u64, content: &[u8]) -> Result<(), ReplicatedGuestError> {
         for (page, bytes) in (first..).zip(content.chunks(PAGE_BYTES)) {
             let (stamp, number) = (read_u64(bytes, 0), read_u64(bytes, 8));
             if number != page {
@@ -78,7 +78,7 @@ impl PagedMemory for SimMemory {
         Ok(())
     }
 
-    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
+    fn zero(&self, pages: Range<u64>) -> Result<(), ReplicatedGuestError> {
         pages.for_each(|page| self.set(page, 0));
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use pollux_replication::GuestOperationError;
+use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::{Generation, Owner, ReplicaId, VmId, VolumeId},
@@ -46,14 +46,14 @@ impl SimDrive {
     }
 
     /// Waits until a member of the set refuses earlier writers, for a guest that is to run under `generation`.
-    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestOperationError> {
+    pub(super) async fn open(&self, generation: Generation) -> Result<(), ReplicatedGuestError> {
         loop {
             let state = self.storage.state();
             // The core may learn of its ownership before this node has applied the entry.
             if state.vms.get(&self.vm).is_none_or(|vm| vm.generation >= generation) {
                 let volume = self
                     .writable_volume(&state)
-                    .ok_or_else(|| GuestOperationError("another node writes to its volume".into()))?;
+                    .ok_or_else(|| ReplicatedGuestError("another node writes to its volume".into()))?;
                 if self.last.lock().is_some_and(|last| last.generation == volume.generation)
                     || self.fence(&state, volume).await
                 {

@@ -3,8 +3,8 @@
 //! [`SimQemuLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
 //! halted. As with QEMU, every command takes some time and can therefore race with others.
 
+mod replication_capture;
 mod retained_memory;
-mod state_capture;
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use pollux_agent::hypervisor_traits::{
     KeptGuestInfo,
 };
 use pollux_replication::{
-    ConsoleLog, GuestOperationError, ReplicableGuest, RetainedMemoryInfo,
+    ConsoleLog, ReplicableGuest, ReplicatedGuestError, RetainedMemoryInfo,
     dirty_page_readers::{DirtyPageReaders, FormerPairDirtyPages},
 };
 use pollux_state::id::{Generation, Owner, VmId};
@@ -93,12 +93,12 @@ impl SimQemuLauncher {
         &self,
         order: GuestLaunchRequest,
         reused: Option<Arc<SimMemory>>,
-    ) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    ) -> Result<Arc<dyn Guest>, ReplicatedGuestError> {
         let mut rng = self.fork_rng();
         sleep(rng.duration(LAUNCH_MS)).await;
         let recorder = &self.host.recorder;
         if recorder.random_failure(order.vm, self.me.node, &mut rng, FAILING_PERMILLE) {
-            return Err(GuestOperationError("the machine does not start".into()));
+            return Err(ReplicatedGuestError("the machine does not start".into()));
         }
         let boot = if order.from == GuestInitialState::Boot { recorder.new_boot() } else { 0 };
         let kept = self.host.kept.lock().get(&order.vm).filter(|_| order.from == GuestInitialState::Kept).cloned();
@@ -110,7 +110,7 @@ impl SimQemuLauncher {
             self.host.kept.lock().remove(&order.vm);
             recorder.reach(ClusterSimMilestone::LeftGuestWentOn);
         } else if order.from == GuestInitialState::Kept {
-            return Err(GuestOperationError("there is no kept guest".into()));
+            return Err(ReplicatedGuestError("there is no kept guest".into()));
         }
         let disk = order.spec.disks.first();
         let machine = Arc::new(SimQemu {
@@ -142,7 +142,7 @@ impl SimQemuLauncher {
 
 #[async_trait]
 impl GuestLauncher for SimQemuLauncher {
-    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, ReplicatedGuestError> {
         let store = &self.host.recorder.retained;
         let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestInitialState::RetainedMemory);
         match retained {
@@ -234,14 +234,16 @@ impl SimQemu {
 #[async_trait]
 impl Guest for SimQemu {
     async fn resume(&self, generation: Generation) -> Result<(), GuestResumeError> {
-        let not_resumed = |reason: String| Err(GuestResumeError::StillPaused(GuestOperationError(reason)));
+        let not_resumed = |reason: String| Err(GuestResumeError::StillPaused(ReplicatedGuestError(reason)));
         let _alone = self.run_control.begin_resume().await;
         if self.should_fail() {
             return not_resumed("the machine failed to resume".into());
         }
         if let Some(drive) = &self.drive {
             let opened = self.exited.run_until_cancelled(drive.open(generation)).await;
-            opened.unwrap_or_else(|| Err(state_capture::exited_error())).map_err(GuestResumeError::StillPaused)?;
+            opened
+                .unwrap_or_else(|| Err(replication_capture::exited_error()))
+                .map_err(GuestResumeError::StillPaused)?;
         }
         let opened = self.nic.lock().open(generation);
         if let Err(refused) = opened {
@@ -255,7 +257,7 @@ impl Guest for SimQemu {
         Ok(())
     }
 
-    async fn pause(&self) -> Result<(), GuestOperationError> {
+    async fn pause(&self) -> Result<(), ReplicatedGuestError> {
         if self.recorder.control == Some(ClusterSimNegativeControl::PauseInVain) {
             self.delay(COMMAND_MS).await;
             return Ok(());
@@ -278,8 +280,8 @@ impl Guest for SimQemu {
         self.nic.lock().fence.renew()
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
-        self.nic.lock().advance(generation, time).map_err(|refused| GuestOperationError(refused.to_string()))
+    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), ReplicatedGuestError> {
+        self.nic.lock().advance(generation, time).map_err(|refused| ReplicatedGuestError(refused.to_string()))
     }
 
     fn hold_count(&self) -> u64 {
@@ -298,7 +300,7 @@ impl Guest for SimQemu {
 
     async fn announce(&self) {}
 
-    async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
+    async fn throttle(&self, _: u8) -> Result<(), ReplicatedGuestError> {
         Ok(())
     }
 
@@ -306,24 +308,24 @@ impl Guest for SimQemu {
         tokio::time::Instant::now()
     }
 
-    async fn power_button(&self) -> Result<(), GuestOperationError> {
+    async fn power_button(&self) -> Result<(), ReplicatedGuestError> {
         Ok(())
     }
 
-    async fn load(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn load(&self, state: Bytes) -> Result<(), ReplicatedGuestError> {
         self.before_loading().await;
         self.delay(LOAD_MS).await;
         if self.should_fail() {
-            return Err(GuestOperationError("the device state does not load".into()));
+            return Err(ReplicatedGuestError("the device state does not load".into()));
         }
         let loaded = self.program.lock().load(&state);
         loaded.map_err(|reason| self.recorder.refuse(reason))
     }
 
-    async fn keep(&self, generation: Generation) -> Result<(), GuestOperationError> {
+    async fn keep(&self, generation: Generation) -> Result<(), ReplicatedGuestError> {
         self.delay(COMMAND_MS).await;
         if self.should_fail() {
-            return Err(GuestOperationError("its state cannot be written".into()));
+            return Err(ReplicatedGuestError("its state cannot be written".into()));
         }
         let state = self.save().await?;
         self.recorder.retained.remove(self.me.node, self.vm);
@@ -332,7 +334,7 @@ impl Guest for SimQemu {
         Ok(())
     }
 
-    async fn step_down(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn step_down(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, ReplicatedGuestError> {
         self.die();
         let is_standby = self.program.lock().boot == 0;
         self.recorder.reach(if is_standby {

@@ -14,7 +14,7 @@ use super::{
     ClusterSimNegativeControl,
     guest::read_u64,
     nic_fence::SimKernelNicFence,
-    safety_recorder::{ObservedGuestFrame, SafetyRecorder},
+    safety_recorder::{SafetyRecorder, SimReleasedNicFrame},
 };
 
 /// Size of an encoded guest packet.
@@ -94,7 +94,7 @@ impl SimNic {
     fn emit(&mut self, SimGuestPacket { boot, counter }: SimGuestPacket) {
         if self.gate.check(self.runs_under) == FrameGateVerdict::Pass && self.fence.is_open() {
             let Self { vm, me: owner, runs_under: generation, .. } = *self;
-            self.recorder.frame(ObservedGuestFrame { vm, owner, generation, boot, counter });
+            self.recorder.frame(SimReleasedNicFrame { vm, owner, generation, boot, counter });
         }
     }
 

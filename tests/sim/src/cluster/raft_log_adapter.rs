@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use pollux_agent::ReplicatedLog;
-use pollux_daemon::ClusterLog;
+use pollux_daemon::ConsensusWithMetrics;
 use pollux_raft::{AppliedState, Consensus};
 use pollux_state::{
     AppliedEntry, Proposal, UnixMs,
@@ -20,7 +20,7 @@ use super::{ClusterSimNegativeControl, host::SimHost};
 const TRUSTED_MS: u64 = 400;
 
 pub(super) struct SimRaftLogAdapter {
-    log: ClusterLog,
+    log: ConsensusWithMetrics,
     host: Arc<SimHost>,
     /// For a negative control: the last lease, and its wall-clock expiry.
     granted: Mutex<(UnixMs, Vec<VmId>)>,
@@ -28,7 +28,7 @@ pub(super) struct SimRaftLogAdapter {
 
 impl SimRaftLogAdapter {
     pub(super) fn new(consensus: Consensus, host: Arc<SimHost>) -> Self {
-        Self { log: ClusterLog(consensus), host, granted: Mutex::default() }
+        Self { log: ConsensusWithMetrics(consensus), host, granted: Mutex::default() }
     }
 }
 

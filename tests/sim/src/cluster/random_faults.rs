@@ -24,14 +24,14 @@ const LOG_MS: (u64, u64) = (20, 7_000);
 /// Steps of a clock, in milliseconds: up to a day.
 const CLOCK_STEPS_MS: [i64; 6] = [-86_400_000, -3_600_000, -5_000, 5_000, 3_600_000, 86_400_000];
 
-pub(super) struct RandomFaultPicker {
+pub(super) struct ClusterSimFaultPicker {
     rng: SeededSimRng,
     next: Duration,
     /// The time at which the next host with an older version gets the newest, and the time until the one after that.
     upgrade: (Duration, Duration),
 }
 
-impl RandomFaultPicker {
+impl ClusterSimFaultPicker {
     /// For `time`, within which all hosts are upgraded.
     pub(super) fn new(mut rng: SeededSimRng, now: Duration, time: Duration) -> Self {
         let (first, pause) = (rng.duration(INTERVAL_MS), time / 4);

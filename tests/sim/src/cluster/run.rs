@@ -14,7 +14,7 @@ use super::{
     fault_kinds::ClusterSimFaultKind,
     migrating_user::{SimMigratingUser, VMS},
     node_join_remove::SimMembershipOperator,
-    random_faults::RandomFaultPicker,
+    random_faults::ClusterSimFaultPicker,
     safety_recorder::SafetyRecorder,
     world::SimCluster,
 };
@@ -182,7 +182,7 @@ fn run_random_faults(
         || (!single_fault && rng.chance(MEMBERS_CHANGE_PERMILLE));
     let newcomer = change.then(|| world.newcomer.clone());
     let mut operator = SimMembershipOperator::new(SeededSimRng::new(rng.bits()), world.now(), newcomer, &world.hosts);
-    let mut random_faults = RandomFaultPicker::new(SeededSimRng::new(rng.bits()), world.now(), settings.faults);
+    let mut random_faults = ClusterSimFaultPicker::new(SeededSimRng::new(rng.bits()), world.now(), settings.faults);
     if !single_fault {
         world.set_loss(rng.pick(&[0.0, 0.0, 0.000_5, 0.005]));
     }

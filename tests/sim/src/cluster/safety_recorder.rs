@@ -19,7 +19,7 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use pollux_raft::AppliedState;
-use pollux_replication::GuestOperationError;
+use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, VmId, VolumeId},
@@ -30,7 +30,7 @@ use super::{
     ClusterSimMilestone, ClusterSimNegativeControl, ClusterSimOutcome,
     disruption_history::{SimDisruptionHistory, SimDisruptionKind},
     replicas::{SimReplicas, SimVolumeWriteStamp},
-    retained_memory::SimRetainedMemory,
+    retained_guest_ram::SimRetainedMemory,
 };
 use crate::SeededSimRng;
 
@@ -41,7 +41,7 @@ const STATES_KEPT: usize = 1_000;
 
 /// A frame that passed a machine's gate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ObservedGuestFrame {
+pub(super) struct SimReleasedNicFrame {
     pub(super) vm: VmId,
     pub(super) owner: Owner,
     pub(super) generation: Generation,
@@ -74,7 +74,7 @@ struct SafetyRecorderState {
     newest: AppliedState,
     /// The owner of each generation, by the log.
     owners: BTreeMap<(VmId, Generation), Owner>,
-    last: BTreeMap<VmId, (ObservedGuestFrame, Duration)>,
+    last: BTreeMap<VmId, (SimReleasedNicFrame, Duration)>,
     /// The longest time between two frames.
     outages: BTreeMap<VmId, Duration>,
     /// VMs whose guests must not reboot before their next frame.
@@ -124,9 +124,9 @@ impl SafetyRecorder {
     }
 
     /// A machine refuses the state of a guest, which breaks a rule.
-    pub(super) fn refuse(&self, reason: String) -> GuestOperationError {
+    pub(super) fn refuse(&self, reason: String) -> ReplicatedGuestError {
         self.violation(reason.clone());
-        GuestOperationError(reason)
+        ReplicatedGuestError(reason)
     }
 
     pub(super) fn first_violation(&self) -> Option<String> {
@@ -208,7 +208,7 @@ impl SafetyRecorder {
     }
 
     /// The last frame of a VM, and how long ago it was.
-    pub(super) fn last_frame(&self, vm: VmId) -> Option<(ObservedGuestFrame, Duration)> {
+    pub(super) fn last_frame(&self, vm: VmId) -> Option<(SimReleasedNicFrame, Duration)> {
         let inner = self.lock();
         inner.last.get(&vm).map(|(frame, at)| (*frame, inner.now.saturating_sub(*at)))
     }
@@ -260,7 +260,7 @@ impl SafetyRecorder {
     }
 
     /// A frame left a machine.
-    pub(super) fn frame(&self, frame: ObservedGuestFrame) {
+    pub(super) fn frame(&self, frame: SimReleasedNicFrame) {
         let mut inner = self.lock();
         inner.outcome.frames += 1;
         if let Err(what) = inner.check_frame(&frame) {

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use pollux_agent::{IdGenerator, ReplicatedLog as _};
-use pollux_daemon::ClusterLog;
+use pollux_daemon::ConsensusWithMetrics;
 use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_raft::{Consensus, InjectedRaftLogFault as Harm};
 use pollux_state::{ClusterState, Command, Proposal, VolumeCommand, id::NodeId, volume::Volume};
@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub(super) struct SimDaemonStorage {
     pub(super) host: Arc<SimHost>,
-    log: ClusterLog,
+    log: ConsensusWithMetrics,
     endpoint: QuicEndpoint,
     ids: IdGenerator,
 }
 
 impl SimDaemonStorage {
     pub(super) fn new(host: Arc<SimHost>, consensus: Consensus, endpoint: QuicEndpoint, seed: u64) -> Self {
-        Self { host, log: ClusterLog(consensus), endpoint, ids: IdGenerator::seeded(seed) }
+        Self { host, log: ConsensusWithMetrics(consensus), endpoint, ids: IdGenerator::seeded(seed) }
     }
 
     /// The state that this node has applied.

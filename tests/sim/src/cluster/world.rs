@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
-use pollux_link::{CertificateFingerprint, ClusterCa, PeerRole as Part};
+use pollux_link::{CertificateFingerprint, ClusterCa, PeerMembershipRole as Part};
 use pollux_raft::{ConsensusStatus, RaftLogRetention, RaftRole};
 use pollux_state::{
-    Command, Outcome, Proposal,
+    ApplyOutcome, Command, Proposal,
     id::{ClusterId, NodeId, OpId, Owner, VmId, VolumeId},
     vm::Protection,
 };
@@ -219,7 +219,7 @@ impl SimCluster<'_> {
             let home = self.hosts[number % self.hosts.len()].id;
             let volume = self.has_volumes().then(|| self.create_volume(user, name)).transpose()?;
             let created = self.commit(user, 0, migrating_user::create(name, home, volume))?;
-            let Outcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
+            let ApplyOutcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
             if *protection != Protection::None {
                 self.commit(user, 0, migrating_user::protect(vm, *protection))?;
             }
@@ -249,7 +249,9 @@ impl SimCluster<'_> {
         self.run_until("adding pools", |world| world.recorder.newest().state.pools.len() == world.hosts.len())?;
         let pools = self.recorder.newest().state.pools.keys().copied().collect();
         let created = self.commit(user, 0, Command::CreateVolume { name: name.to_owned(), size: 1 << 20, pools })?;
-        let Outcome::VolumeCreated(volume) = created else { return Err(format!("{name} got no volume: {created:?}")) };
+        let ApplyOutcome::VolumeCreated(volume) = created else {
+            return Err(format!("{name} got no volume: {created:?}"));
+        };
         self.run_until("creating replicas", |world| world.recorder.newest().state.not_ready_reason(volume).is_none())?;
         Ok(volume)
     }
@@ -264,7 +266,7 @@ impl SimCluster<'_> {
         user: &mut SimMigratingUser,
         through: usize,
         command: Command,
-    ) -> Result<Outcome, String> {
+    ) -> Result<ApplyOutcome, String> {
         let what = format!("{command:?}");
         let id = user.propose(&self.hosts[through], command);
         self.run_until(&what, |world| {

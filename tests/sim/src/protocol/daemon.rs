@@ -7,7 +7,7 @@ use pollux_state::{
     ClusterState, Command,
     feature_level::LEVEL,
     id::{Incarnation, NodeId, OpId, Owner, VmId},
-    node::HostInfo,
+    node::HostCapabilities,
     vm::{Vm, VmOwnershipPhase},
 };
 use pollux_vm::{PreviousDaemonLeftovers, VmCore, VmEvent, VmReplicatedState, VmTimeouts};
@@ -62,8 +62,11 @@ impl ProtocolSimWorld {
     pub(super) fn request_incarnation(&mut self, process: SimDaemonId) {
         let SimDaemonId { node, .. } = process;
         let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
-        let command =
-            Command::StartIncarnation { after, address: address(node), facts: HostInfo::default().with_level(LEVEL) };
+        let command = Command::StartIncarnation {
+            after,
+            address: address(node),
+            facts: HostCapabilities::default().with_level(LEVEL),
+        };
         self.propose(process, None, command);
     }
 

@@ -6,7 +6,7 @@
 //! ```
 
 use pollux_state::id::VmId;
-use pollux_vm::{GuestPreservationStatus, VmActivity, VmEvent};
+use pollux_vm::{GuestPreservationStatus, VmEvent, VmRoleActivityKind};
 
 use super::{
     ProtocolNegativeControl, Time,
@@ -37,7 +37,7 @@ impl ProtocolSimWorld {
     /// Requests a shutdown, with a grace period for a takeover in progress. `keeps`: keep the guests for the next
     /// daemon.
     pub(super) fn request_shutdown(&mut self, node: usize, keeps: bool) {
-        let takes_over = |actor: &SimVmActor| actor.core.activity() == VmActivity::TakingOver;
+        let takes_over = |actor: &SimVmActor| actor.core.activity() == VmRoleActivityKind::TakingOver;
         match &self.nodes[node].daemon {
             Some(daemon) if daemon.actors.values().any(takes_over) => {
                 let process = SimDaemonId { node, serial: daemon.serial };

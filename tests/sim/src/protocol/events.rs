@@ -8,7 +8,7 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     Time,
-    lease::PendingHaRestart,
+    lease::SimHaRestartProposal,
     replication_link_model::{SimReplicationMessage, SimReplicationSide},
 };
 
@@ -46,7 +46,7 @@ pub(super) enum ProtocolSimEvent {
     /// The leader checks for VMs on unresponsive hosts.
     CheckLostHosts,
     /// One of them is started elsewhere.
-    Restart(PendingHaRestart),
+    Restart(SimHaRestartProposal),
     /// A fault.
     Fault,
     /// A fault aimed at this VM's migration, on this node.

@@ -15,9 +15,9 @@
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{OpId, Owner, VmId},
-    vm::{PendingTakeover, Vm, VmOwnershipPhase, VmStopCause},
+    vm::{TakeoverAwaitingLease, Vm, VmOwnershipPhase, VmStopCause},
 };
-use pollux_vm::VmActivity;
+use pollux_vm::VmRoleActivityKind;
 
 use super::{
     daemon::LIMITS,
@@ -182,7 +182,7 @@ impl ProtocolSimWorld {
     fn holds_paused_copy(&self, owner: Owner, vm: VmId) -> bool {
         let daemon = self.nodes[self.node_index(owner.node)].daemon.as_ref();
         let actor = daemon.and_then(|daemon| daemon.actors.get(&vm));
-        actor.is_some_and(|actor| actor.core.activity() == VmActivity::WaitingForDaemon)
+        actor.is_some_and(|actor| actor.core.activity() == VmRoleActivityKind::WaitingForDaemon)
             && self.log.state.is_current(owner)
             && self.has_complete_copy(owner, vm, None)
     }
@@ -227,7 +227,7 @@ impl ProtocolSimWorld {
     fn permitted_loss(
         &self,
         vm: VmId,
-        taken: Option<PendingTakeover>,
+        taken: Option<TakeoverAwaitingLease>,
         before: &VmOwnershipPhase,
         command: &Command,
     ) -> Option<PermittedGuestCopyLoss> {

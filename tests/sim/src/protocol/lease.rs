@@ -41,7 +41,7 @@ impl SimLeaderLeaseTable {
 
 /// An entry on its way into the log.
 #[derive(Debug, Clone)]
-pub(super) struct PendingHaRestart {
+pub(super) struct SimHaRestartProposal {
     vm: VmId,
     expect: Generation,
     to: NodeId,
@@ -138,11 +138,11 @@ impl ProtocolSimWorld {
         *self.log.leases.barred.entry(from).or_default() += 1;
         // Long enough for the host to be back, or another leader to be there.
         let delay = self.random_delay(1, 600);
-        self.schedule(delay, ProtocolSimEvent::Restart(PendingHaRestart { vm, expect, to, from, term }));
+        self.schedule(delay, ProtocolSimEvent::Restart(SimHaRestartProposal { vm, expect, to, from, term }));
     }
 
-    pub(super) fn restart(&mut self, restart: PendingHaRestart) {
-        let PendingHaRestart { vm, expect, to, from, term } = restart;
+    pub(super) fn restart(&mut self, restart: SimHaRestartProposal) {
+        let SimHaRestartProposal { vm, expect, to, from, term } = restart;
         let current = term == self.log.leases.term
             || self.settings.control == Some(ProtocolNegativeControl::RestartOfAnEarlierTerm);
         if self.log.down || !current {

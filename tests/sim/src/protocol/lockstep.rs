@@ -20,7 +20,7 @@ use super::{
     milestone::ProtocolSimMilestone,
     nic_fence_model::FENCE_MS,
     replication_link_model::{STREAMS, SimReplicationMessage, SimReplicationSide},
-    world::{NODES, PendingRaftRead, ProtocolSimWorld},
+    world::{NODES, ProtocolSimWorld, SimRetriedRaftRead},
 };
 
 /// How long the fence accepts an epoch's acknowledgement, scaled to simulated time.
@@ -339,7 +339,7 @@ impl ProtocolSimWorld {
     fn confirm_unpaired(&mut self, process: SimDaemonId, vm: VmId) {
         let ticket = VmEffectTicket(UNPAIRED_TICKET_BASE + self.serial());
         if let Some(daemon) = self.daemon(process) {
-            daemon.reads.push(PendingRaftRead { vm, ticket, reached: None });
+            daemon.reads.push(SimRetriedRaftRead { vm, ticket, reached: None });
             self.send_read(process, vm, ticket);
         }
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pollux_state::{
-    ClusterState, Command, Outcome, Proposal, VmCommand,
+    ApplyOutcome, ClusterState, Command, Proposal, VmCommand,
     id::{OpId, VmId},
     invariant,
     vm::{DesiredVmState, VmOwnershipPhase},
@@ -14,7 +14,7 @@ use super::{
     Time,
     events::{ProtocolSimEvent, SimDaemonId, SimDaemonTask, SimInstant},
     lease::SimLeaderLeaseTable,
-    world::{PendingProposal, PendingRaftRead, ProtocolSimWorld},
+    world::{ProtocolSimWorld, SimPendingProposal, SimRetriedRaftRead},
 };
 
 /// Shortest and longest time that a daemon waits for an answer before it repeats its proposal or read.
@@ -35,11 +35,15 @@ pub(super) struct SimReplicatedLog {
 }
 
 /// Formats an outcome for the trace.
-pub(super) struct CommandOutcomeDisplay<'a>(pub(super) &'a Outcome);
+pub(super) struct SimTraceOutcomeDisplay<'a>(pub(super) &'a ApplyOutcome);
 
-impl fmt::Display for CommandOutcomeDisplay<'_> {
+impl fmt::Display for SimTraceOutcomeDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Outcome::Refused(refusal) = self.0 { write!(f, "refused: {refusal}") } else { write!(f, "{:?}", self.0) }
+        if let ApplyOutcome::Refused(refusal) = self.0 {
+            write!(f, "refused: {refusal}")
+        } else {
+            write!(f, "{:?}", self.0)
+        }
     }
 }
 
@@ -75,7 +79,7 @@ impl ProtocolSimWorld {
         }
         self.note_abort(process, &command);
         if let Some(daemon) = self.daemon(process) {
-            daemon.proposals.insert(id, PendingProposal { about, at, command });
+            daemon.proposals.insert(id, SimPendingProposal { about, at, command });
             self.send_proposal(process, id);
         }
     }
@@ -123,7 +127,7 @@ impl ProtocolSimWorld {
         let index = self.log.index() + 1;
         let before = self.log.state.clone();
         let applied = self.log.state.apply_with(&self.settings.rules, index, &proposal);
-        let outcome = CommandOutcomeDisplay(&applied.outcome);
+        let outcome = SimTraceOutcomeDisplay(&applied.outcome);
         self.trace_line(format_args!("log {index}: {} {:?} => {outcome}", proposal.by, proposal.command));
         if self.settings.check_state {
             let step = invariant::check(&before, &self.log.state, &proposal, &applied.outcome);
@@ -132,7 +136,7 @@ impl ProtocolSimWorld {
             }
         }
         let repeated = before.outcomes.contains_key(&proposal.id);
-        if !repeated && !matches!(applied.outcome, Outcome::Refused(_)) {
+        if !repeated && !matches!(applied.outcome, ApplyOutcome::Refused(_)) {
             self.on_committed(&before, &proposal);
             self.note_milestones(&before, &proposal.command);
             self.check_survival(&before, &proposal.command);
@@ -223,7 +227,7 @@ impl ProtocolSimWorld {
             }
             None if open.is_some() => {
                 match applied.outcome.into_result() {
-                    Ok(Outcome::Incarnation(incarnation)) => self.begin_incarnation(process, incarnation),
+                    Ok(ApplyOutcome::Incarnation(incarnation)) => self.begin_incarnation(process, incarnation),
                     // A late proposal from an earlier process landed between the read and this one.
                     Err(pollux_state::Refusal::AnotherLife { .. }) => self.request_incarnation(process),
                     other => self.violate(format!("a daemon could not start its incarnation: {other:?}")),
@@ -234,7 +238,7 @@ impl ProtocolSimWorld {
     }
 
     pub(super) fn send_read(&mut self, process: SimDaemonId, vm: VmId, ticket: VmEffectTicket) {
-        let waits = |read: &PendingRaftRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
+        let waits = |read: &SimRetriedRaftRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
         if !self.daemon(process).is_some_and(|daemon| daemon.reads.iter().any(waits)) {
             return;
         }
@@ -279,9 +283,9 @@ impl ProtocolSimWorld {
         loop {
             let applied = self.nodes[process.node].applied;
             let Some(daemon) = self.daemon(process) else { return };
-            let done = |read: &PendingRaftRead| read.reached.is_some_and(|(_, _, index)| index <= applied);
+            let done = |read: &SimRetriedRaftRead| read.reached.is_some_and(|(_, _, index)| index <= applied);
             let Some(at) = daemon.reads.iter().position(done) else { return };
-            let PendingRaftRead { vm, ticket, reached } = daemon.reads.remove(at);
+            let SimRetriedRaftRead { vm, ticket, reached } = daemon.reads.remove(at);
             if self.on_unpaired_reply(process, vm, ticket) {
                 continue;
             }

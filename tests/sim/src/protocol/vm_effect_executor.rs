@@ -6,7 +6,7 @@ use pollux_state::{
     Command, VmCommand,
     id::{OpId, VmId},
 };
-use pollux_vm::{VmActivity, VmEffect, VmEvent};
+use pollux_vm::{VmEffect, VmEvent, VmRoleActivityKind};
 
 use super::{
     ProtocolNegativeControl, Time,
@@ -14,7 +14,7 @@ use super::{
     guest::{ProtocolSimQemu, ProtocolSimQemuState},
     lockstep::SimLockstepPairState,
     nic_fence_model::SimNicFence,
-    raft_log_model::CommandOutcomeDisplay,
+    raft_log_model::SimTraceOutcomeDisplay,
     replication_link_model::SimReplicationMessage,
     world::{ProtocolSimWorld, SimDaemon, SimMigrationTargetRecord},
 };
@@ -32,7 +32,7 @@ impl fmt::Display for TraceEventDisplay<'_> {
             let Some(seen) = &view.vm else { return f.write_str("no such VM") };
             write!(f, "{} {}, wanted {:?}", seen.generation, seen.phase, seen.desired)
         } else if let VmEvent::ProposalApplied { ticket, index, outcome } = self.0 {
-            write!(f, "ProposalApplied {ticket:?} {index}: {}", CommandOutcomeDisplay(outcome))
+            write!(f, "ProposalApplied {ticket:?} {index}: {}", SimTraceOutcomeDisplay(outcome))
         } else {
             write!(f, "{:?}", self.0)
         }
@@ -126,7 +126,7 @@ impl ProtocolSimWorld {
             }
             VmEffect::Confirm { ticket } => {
                 if let Some(SimDaemon { reads, .. }) = self.daemon(process) {
-                    reads.push(super::world::PendingRaftRead { vm, ticket, reached: None });
+                    reads.push(super::world::SimRetriedRaftRead { vm, ticket, reached: None });
                     self.send_read(process, vm, ticket);
                 }
             }
@@ -432,7 +432,7 @@ impl ProtocolSimWorld {
     fn resume_on_timeout(&mut self, process: SimDaemonId, vm: VmId) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
-        let waits = actor.core.activity() == VmActivity::HandedOver;
+        let waits = actor.core.activity() == VmRoleActivityKind::HandedOver;
         let generation = actor.core.view().vm.as_ref().map(|seen| seen.generation);
         let machine = actor.machine.as_mut().filter(|machine| waits && machine.state == ProtocolSimQemuState::Paused);
         if let (Some(machine), Some(generation)) = (machine, generation) {

@@ -110,8 +110,8 @@ pub(super) struct SimDaemon {
     pub(super) applying: bool,
     pub(super) actors: BTreeMap<VmId, SimVmActor>,
     /// Proposals without an answer.
-    pub(super) proposals: BTreeMap<OpId, PendingProposal>,
-    pub(super) reads: Vec<PendingRaftRead>,
+    pub(super) proposals: BTreeMap<OpId, SimPendingProposal>,
+    pub(super) reads: Vec<SimRetriedRaftRead>,
     /// Incoming sessions not yet admitted or refused.
     pub(super) greetings: Vec<u64>,
 }
@@ -123,14 +123,14 @@ impl SimDaemon {
 }
 
 /// A proposal that is repeated until it is answered or withdrawn.
-pub(super) struct PendingProposal {
+pub(super) struct SimPendingProposal {
     pub(super) about: Option<(VmId, VmEffectTicket)>,
     pub(super) at: Time,
     pub(super) command: Command,
 }
 
 /// A read of the log that is repeated until it succeeds.
-pub(super) struct PendingRaftRead {
+pub(super) struct SimRetriedRaftRead {
     pub(super) vm: VmId,
     pub(super) ticket: VmEffectTicket,
     /// The beginning of the attempt that succeeded, the time that it took, and how far the log must be applied.

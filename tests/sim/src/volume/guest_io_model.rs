@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use pollux_mirror::{EXTENT_BYTES, GuestIoId, GuestIoKind, GuestIoRequest, MirrorInput, RequestResult, WriteKind};
+use pollux_mirror::{
+    EXTENT_BYTES, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorInput, RequestResult, WriteKind,
+};
 
 use super::{
     EXTENTS, Time, UNIT_BYTES,
@@ -18,14 +20,14 @@ const REQUESTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct SimGuestDiskWorkload {
-    pub(super) open: BTreeMap<GuestIoId, InFlightGuestIo>,
+    pub(super) open: BTreeMap<GuestIoId, SimInFlightGuestIo>,
     last: u64,
 }
 
 /// A request of the guest.
 #[derive(Debug, Clone)]
-pub(super) struct InFlightGuestIo {
-    pub(super) kind: GuestIoKind,
+pub(super) struct SimInFlightGuestIo {
+    pub(super) kind: MirrorGuestIoKind,
     pub(super) range: Range<u64>,
     pub(super) stamp: WriteStamp,
     /// Time of the request, by the oracle.
@@ -55,14 +57,14 @@ impl VolumeSimWorld {
         }
         let durable = self.rng.chance(100);
         let kind = match self.rng.below(20) {
-            _ if self.hot.is_some() => GuestIoKind::Modify { change: WriteKind::Write, durable },
-            0..=10 if !self.faults_over => GuestIoKind::Modify { change: WriteKind::Write, durable },
-            11 if !self.faults_over => GuestIoKind::Modify { change: WriteKind::Trim, durable },
-            12 if !self.faults_over => GuestIoKind::Modify { change: WriteKind::Zero { punch: true }, durable },
-            13 | 14 => GuestIoKind::Flush,
-            _ => GuestIoKind::Read,
+            _ if self.hot.is_some() => MirrorGuestIoKind::Modify { change: WriteKind::Write, durable },
+            0..=10 if !self.faults_over => MirrorGuestIoKind::Modify { change: WriteKind::Write, durable },
+            11 if !self.faults_over => MirrorGuestIoKind::Modify { change: WriteKind::Trim, durable },
+            12 if !self.faults_over => MirrorGuestIoKind::Modify { change: WriteKind::Zero { punch: true }, durable },
+            13 | 14 => MirrorGuestIoKind::Flush,
+            _ => MirrorGuestIoKind::Read,
         };
-        let range = if kind == GuestIoKind::Flush { 0..0 } else { self.pick_range() };
+        let range = if kind == MirrorGuestIoKind::Flush { 0..0 } else { self.pick_range() };
         self.guest.last += 1;
         // Zero writes get a unique stamp too.
         let stamp = self.guest.last;
@@ -71,7 +73,7 @@ impl VolumeSimWorld {
         if kind.is_write() {
             self.oracle.note_issued(units(&range), stamp);
         }
-        self.submit(id, InFlightGuestIo { kind, range, stamp, issued_at, host, since: self.now, parked: false });
+        self.submit(id, SimInFlightGuestIo { kind, range, stamp, issued_at, host, since: self.now, parked: false });
     }
 
     fn pick_range(&mut self) -> Range<u64> {
@@ -88,7 +90,7 @@ impl VolumeSimWorld {
         start..(start + self.rng.between(1, 6) * UNIT_BYTES).min(self.size)
     }
 
-    fn submit(&mut self, id: GuestIoId, open: InFlightGuestIo) {
+    fn submit(&mut self, id: GuestIoId, open: SimInFlightGuestIo) {
         let request = GuestIoRequest { id, kind: open.kind, range: open.range.clone() };
         self.guest.open.insert(id, open);
         self.apply(MirrorInput::Request(request));
@@ -110,7 +112,7 @@ impl VolumeSimWorld {
         self.guest.open.remove(&id);
         self.outcome.acknowledged += 1;
         match open.kind {
-            GuestIoKind::Read => {
+            MirrorGuestIoKind::Read => {
                 for (unit, stamp) in data {
                     if let Err(what) = self.oracle.read(*unit, *stamp) {
                         self.violation = Some(format!("{id:?}: {what}"));
@@ -120,15 +122,15 @@ impl VolumeSimWorld {
                     self.violation = Some(format!("{id:?} read {} units of {:?}", data.len(), open.range));
                 }
             }
-            GuestIoKind::Modify { durable, .. } => self.oracle.note_ack(units(&open.range), open.stamp, durable),
-            GuestIoKind::Flush => self.oracle.note_flush(open.issued_at),
+            MirrorGuestIoKind::Modify { durable, .. } => self.oracle.note_ack(units(&open.range), open.stamp, durable),
+            MirrorGuestIoKind::Flush => self.oracle.note_flush(open.issued_at),
         }
     }
 
     /// Checks that the mirror has let go of every request that it could not answer in time (safety rule 16).
     pub(super) fn check_held(&mut self) {
         let held =
-            |open: &&InFlightGuestIo| !open.parked && self.is_host(open.host) && self.now - open.since >= HOLD_MS;
+            |open: &&SimInFlightGuestIo| !open.parked && self.is_host(open.host) && self.now - open.since >= HOLD_MS;
         if let Some(open) = self.guest.open.values().find(held) {
             self.violation = Some(format!("{open:?} is held for {} ms (rule 16)", self.now - open.since));
         }

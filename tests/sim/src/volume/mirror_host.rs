@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_mirror::{
-    GuestIoId, GuestIoKind, Mirror, MirrorEffect, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaDirtyBitmaps,
-    ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, ResyncPlan, VolumeChunkSet, plan_resync,
+    GuestIoId, Mirror, MirrorEffect, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorLimits,
+    ReplicaDirtyBitmaps, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, ResyncPlan, VolumeChunkSet,
+    plan_resync,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -38,7 +39,7 @@ pub(super) struct SimMirrorHost {
 }
 
 /// Sessions with all that can be reached.
-pub(super) struct ReplicaSessions {
+pub(super) struct SimMirrorReplicaSessions {
     sessions: Vec<Option<u64>>,
     pub(super) boots: Vec<Option<u64>>,
     pub(super) reports: BTreeMap<ReplicaId, ReplicaDirtyBitmaps>,
@@ -70,10 +71,13 @@ impl VolumeSimWorld {
     }
 
     /// Opens sessions under the current generation.
-    pub(super) fn open_all(&mut self) -> ReplicaSessions {
+    pub(super) fn open_all(&mut self) -> SimMirrorReplicaSessions {
         let stores = self.stores.len();
-        let mut opened =
-            ReplicaSessions { sessions: vec![None; stores], boots: vec![None; stores], reports: BTreeMap::new() };
+        let mut opened = SimMirrorReplicaSessions {
+            sessions: vec![None; stores],
+            boots: vec![None; stores],
+            reports: BTreeMap::new(),
+        };
         let there: Vec<usize> = self.log.replicas.iter().map(|id| store_index(*id)).collect();
         for store in there.into_iter().filter(|it| self.links[*it] && self.stores[*it].up).collect::<Vec<_>>() {
             self.sessions += 1;
@@ -87,8 +91,13 @@ impl VolumeSimWorld {
     }
 
     /// A mirror begins.
-    pub(super) fn start_mirror(&mut self, plan: ResyncPlan, opened: ReplicaSessions, prefer: Vec<ReplicaId>) -> u64 {
-        let ReplicaSessions { mut sessions, boots, .. } = opened;
+    pub(super) fn start_mirror(
+        &mut self,
+        plan: ResyncPlan,
+        opened: SimMirrorReplicaSessions,
+        prefer: Vec<ReplicaId>,
+    ) -> u64 {
+        let SimMirrorReplicaSessions { mut sessions, boots, .. } = opened;
         self.outcome.hosts += 1;
         self.incarnations += 1;
         let (incarnation, generation) = (self.incarnations, self.log.generation);
@@ -242,7 +251,7 @@ impl VolumeSimWorld {
     /// Checks that every replica of the committed in-sync set has an acknowledged write (safety rule 12).
     fn check_ack(&mut self, request: GuestIoId, answer: &RequestResult) {
         let Some(open) = self.guest.open.get(&request) else { return };
-        let GuestIoKind::Modify { .. } = open.kind else { return };
+        let MirrorGuestIoKind::Modify { .. } = open.kind else { return };
         if answer.is_err() || !self.is_current() {
             return;
         }

@@ -94,11 +94,11 @@ pub(super) enum VolumeSimEvent {
     /// A random fault begins.
     Fault,
     /// A fault ends.
-    Heal(VolumeFaultRecovery),
+    Heal(VolumeSimFaultToHeal),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum VolumeFaultRecovery {
+pub(super) enum VolumeSimFaultToHeal {
     Store(usize),
     Link(usize),
     Space(usize),
@@ -428,19 +428,19 @@ impl VolumeSimWorld {
                 self.count_fault(VolumeSimFaultKind::Crash);
                 self.stores[store].crash();
                 self.schedule_detect(store);
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Store(store)));
             }
             2 | 3 if self.stores[store].up => {
                 self.count_fault(VolumeSimFaultKind::PowerLoss);
                 self.stores[store].lose_power(&mut self.rng);
                 self.schedule_detect(store);
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Store(store)));
             }
             4 | 5 if self.links[store] => {
                 self.count_fault(VolumeSimFaultKind::Cut);
                 self.links[store] = false;
                 self.schedule_detect(store);
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Link(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Link(store)));
             }
             6 => {
                 if self.host.is_some() || self.migration.is_some() {
@@ -451,12 +451,12 @@ impl VolumeSimWorld {
             7 => {
                 self.count_fault(VolumeSimFaultKind::Full);
                 self.stores[store].full = true;
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Space(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Space(store)));
             }
             8 => {
                 self.count_fault(VolumeSimFaultKind::Slow);
                 self.stores[store].slow = true;
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Speed(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Speed(store)));
             }
             9 if self.rng.chance(300) => {
                 // Everything at once.
@@ -466,21 +466,21 @@ impl VolumeSimWorld {
                 for store in 0..self.stores.len() {
                     if self.stores[store].up {
                         self.stores[store].lose_power(&mut self.rng);
-                        self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
+                        self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Store(store)));
                     }
                 }
             }
             9 => {
                 self.count_fault(VolumeSimFaultKind::QuorumLost);
                 self.log.has_quorum = false;
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Quorum));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Quorum));
             }
             10 | 11 => self.pause(false),
             12 if self.rng.chance(300) => self.pause(true),
             13 => {
                 self.count_fault(VolumeSimFaultKind::DiskError);
                 self.stores[store].broken = true;
-                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Disk(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeSimFaultToHeal::Disk(store)));
             }
             14 => self.add_replica(),
             15 => self.release_replica(store),
@@ -493,17 +493,17 @@ impl VolumeSimWorld {
         self.outcome.faults.count(kind, []);
     }
 
-    fn heal(&mut self, recovery: VolumeFaultRecovery) {
+    fn heal(&mut self, recovery: VolumeSimFaultToHeal) {
         match recovery {
-            VolumeFaultRecovery::Store(store) if !self.stores[store].up && !self.stores[store].removed => {
+            VolumeSimFaultToHeal::Store(store) if !self.stores[store].up && !self.stores[store].removed => {
                 self.stores[store].start()
             }
-            VolumeFaultRecovery::Store(_) => {}
-            VolumeFaultRecovery::Link(store) => self.links[store] = true,
-            VolumeFaultRecovery::Space(store) => self.stores[store].full = false,
-            VolumeFaultRecovery::Disk(store) => self.stores[store].broken = false,
-            VolumeFaultRecovery::Speed(store) => self.stores[store].slow = false,
-            VolumeFaultRecovery::Quorum => self.log.has_quorum = true,
+            VolumeSimFaultToHeal::Store(_) => {}
+            VolumeSimFaultToHeal::Link(store) => self.links[store] = true,
+            VolumeSimFaultToHeal::Space(store) => self.stores[store].full = false,
+            VolumeSimFaultToHeal::Disk(store) => self.stores[store].broken = false,
+            VolumeSimFaultToHeal::Speed(store) => self.stores[store].slow = false,
+            VolumeSimFaultToHeal::Quorum => self.log.has_quorum = true,
         }
     }
 
@@ -535,13 +535,13 @@ impl VolumeSimWorld {
 
     /// Stops injecting faults and ends the active ones.
     pub(super) fn end_faults(&mut self) {
-        use VolumeFaultRecovery::{Disk, Link, Space, Speed, Store};
+        use VolumeSimFaultToHeal::{Disk, Link, Space, Speed, Store};
         self.faults_over = true;
         for store in 0..self.stores.len() {
             for recovery in [Store, Link, Space, Disk, Speed] {
                 self.heal(recovery(store));
             }
         }
-        self.heal(VolumeFaultRecovery::Quorum);
+        self.heal(VolumeSimFaultToHeal::Quorum);
     }
 }

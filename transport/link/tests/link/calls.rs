@@ -2,7 +2,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pollux_link::{
-    DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, RpcUnknownOutcomeReason, TrafficClass,
+    DialError, PeerAddress, PeerMembershipRole, QuicEndpointOptions, RpcCallError, RpcUnknownOutcomeReason,
+    TrafficClass,
 };
 use pollux_wire::{id::NodeId, limits, rpc_error_codes};
 
@@ -20,7 +21,10 @@ async fn call_returns_and_callee_identifies_caller() {
 
     let calls = b.service.calls.lock().unwrap().clone();
     assert_eq!(calls.len(), 2);
-    assert_eq!((calls[0].0.node, calls[0].0.role, calls[0].1), (NodeId(1), PeerRole::Member, TrafficClass::Consensus));
+    assert_eq!(
+        (calls[0].0.node, calls[0].0.role, calls[0].1),
+        (NodeId(1), PeerMembershipRole::Member, TrafficClass::Consensus)
+    );
     assert_eq!(calls[0].0.address, a.endpoint.local_address(), "both directions use the one socket");
     assert_eq!(calls[1].1, TrafficClass::Bulk);
     assert_eq!(b.endpoint.counters().connections_accepted, 2, "one connection per class");
@@ -112,8 +116,8 @@ async fn oversized_requests_and_responses_are_refused() {
 #[tokio::test]
 async fn callee_limits_concurrent_calls() {
     let authority = authority(1);
-    let a = start(&authority, 1, PeerRole::Member);
-    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
+    let a = start(&authority, 1, PeerMembershipRole::Member);
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerMembershipRole::Member));
     options.limits.calls_per_connection = 1;
     let b = start_with(options);
 
@@ -145,11 +149,11 @@ async fn closed_endpoint_returns_an_error() {
 #[tokio::test]
 async fn forgetting_a_peer_frees_its_slot() {
     let authority = authority(1);
-    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerMembershipRole::Member));
     options.limits.peers = 1;
     let a = start_with(options);
-    let b = start(&authority, 2, PeerRole::Member);
-    let c = start(&authority, 3, PeerRole::Member);
+    let b = start(&authority, 2, PeerMembershipRole::Member);
+    let c = start(&authority, 3, PeerMembershipRole::Member);
     let call = async |to: PeerAddress, class| a.endpoint.call(&to, class, ECHO, Bytes::new(), TIMEOUT).await;
 
     call(b.peer_address(), TrafficClass::Bulk).await.unwrap();

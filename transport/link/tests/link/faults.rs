@@ -40,7 +40,7 @@ async fn cut_link_drops_everything_until_the_deadline() {
 #[tokio::test]
 async fn cut_affects_only_named_peers_and_can_end_early() {
     let authority = authority(1);
-    let [a, b, c] = [1, 2, 3].map(|node| start(&authority, node, pollux_link::PeerRole::Member));
+    let [a, b, c] = [1, 2, 3].map(|node| start(&authority, node, pollux_link::PeerMembershipRole::Member));
     call(&a, &b).await;
     let until = inject_fault(&a, &b, LinkFaultKind::Cut, LinkFaultDirection::Both);
     call(&a, &c).await;

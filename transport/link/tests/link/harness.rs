@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
     AllowedPeerRoles, ClusterCa, DialError, JoinReply, JoinRequest, JoinToken, NodeTlsIdentity, PeerAddress,
-    PeerRequestHandler, PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcCallError, RpcErrorReply,
+    PeerMembershipRole, PeerRequestHandler, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcCallError, RpcErrorReply,
     RpcNotSentReason, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_wire::{
@@ -123,7 +123,7 @@ impl PeerRequestHandler for CallRecordingStubService {
             }
             let node = NodeId(9);
             let certificate = authority
-                .issue(node, &request.name, PeerRole::Member, &request.signing_request)
+                .issue(node, &request.name, PeerMembershipRole::Member, &request.signing_request)
                 .map_err(|error| RpcErrorReply::internal(error.to_string()))?;
             let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
             Ok(JoinReply { cluster, node, certificate, ca, members: vec![(NodeId(1), request.address)] })
@@ -188,7 +188,7 @@ pub(crate) fn authority(number: u8) -> ClusterCa {
     ClusterCa::create(ClusterId([number; 16])).unwrap()
 }
 
-pub(crate) fn identity(authority: &ClusterCa, node: u64, role: PeerRole) -> NodeTlsIdentity {
+pub(crate) fn identity(authority: &ClusterCa, node: u64, role: PeerMembershipRole) -> NodeTlsIdentity {
     authority.identity(NodeId(node), &format!("n{node}"), role).unwrap()
 }
 
@@ -201,14 +201,14 @@ pub(crate) fn start_with(options: QuicEndpointOptions) -> LinkTestNode {
     LinkTestNode { endpoint, service }
 }
 
-pub(crate) fn start(authority: &ClusterCa, node: u64, role: PeerRole) -> LinkTestNode {
+pub(crate) fn start(authority: &ClusterCa, node: u64, role: PeerMembershipRole) -> LinkTestNode {
     start_with(QuicEndpointOptions::new(loopback(), identity(authority, node, role)))
 }
 
 /// Two members of one cluster.
 pub(crate) fn pair() -> (LinkTestNode, LinkTestNode) {
     let authority = authority(1);
-    (start(&authority, 1, PeerRole::Member), start(&authority, 2, PeerRole::Member))
+    (start(&authority, 1, PeerMembershipRole::Member), start(&authority, 2, PeerMembershipRole::Member))
 }
 
 /// Polls until the condition holds; panics on timeout.

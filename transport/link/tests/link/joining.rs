@@ -5,7 +5,7 @@ use std::{
 };
 
 use pollux_link::{
-    ClusterCa, ClusterJoinError, JoinToken, NodeKeyPair, NodeTlsIdentity, PeerRole, QuicEndpointOptions, join,
+    ClusterCa, ClusterJoinError, JoinToken, NodeKeyPair, NodeTlsIdentity, PeerMembershipRole, QuicEndpointOptions, join,
 };
 use pollux_wire::{VERSION, id::NodeId};
 
@@ -19,7 +19,7 @@ fn token(authority: &ClusterCa, addresses: Vec<SocketAddr>, valid: Duration) -> 
 /// A member that admits whoever holds this token.
 fn admitting_node(number: u8, valid: Duration) -> (LinkTestNode, JoinToken) {
     let authority = authority(number);
-    let node = start(&authority, 1, PeerRole::Member);
+    let node = start(&authority, 1, PeerMembershipRole::Member);
     let token = token(&authority, vec![node.endpoint.local_address()], valid);
     assert!(node.service.admits_with.set((authority, token.clone())).is_ok());
     (node, token)
@@ -89,13 +89,13 @@ async fn secret_is_not_sent_to_another_ca() {
 #[tokio::test]
 async fn impostor_without_ca_signature_learns_nothing() {
     let ours = authority(1);
-    let genuine = identity(&ours, 1, PeerRole::Member);
+    let genuine = identity(&ours, 1, PeerMembershipRole::Member);
     // The chain of a genuine node is public; its key is not.
     let crypto = rustls::ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth();
-    let fake = authority(1).identity(NodeId(1), "n1", PeerRole::Member).unwrap();
+    let fake = authority(1).identity(NodeId(1), "n1", PeerMembershipRole::Member).unwrap();
     // The impostor's own leaf, chained to the genuine CA certificate.
     let chain = vec![fake.certificate().to_vec().into(), genuine.ca().to_vec().into()];
     let mut crypto = crypto.with_single_cert(chain, private_key(&fake)).unwrap();
@@ -128,7 +128,7 @@ async fn next_address_is_tried_when_one_is_unreachable() {
 #[tokio::test]
 async fn version_mismatch_is_reported_before_secret_is_sent() {
     let authority = authority(1);
-    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerMembershipRole::Member));
     options.version = VERSION + 1;
     let member = start_with(options);
     let token = token(&authority, vec![member.endpoint.local_address()], HOUR);

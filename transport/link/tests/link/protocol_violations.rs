@@ -1,6 +1,6 @@
 //! Peers with a valid certificate that violate the protocol. They write raw bytes instead of using an endpoint.
 
-use pollux_link::PeerRole;
+use pollux_link::PeerMembershipRole;
 use pollux_wire::{
     VERSION,
     handshake::{ConnectionPurpose, HELLO_REPLY_BYTES, HandshakeVerdict, HelloReply, PeerHandshakeHello},
@@ -37,8 +37,8 @@ async fn send_raw(connection: &quinn::Connection, bytes: &[u8]) -> Option<RpcRes
 #[tokio::test]
 async fn hello_that_contradicts_its_certificate_is_refused() {
     let authority = authority(1);
-    let node = start(&authority, 1, PeerRole::Member);
-    let own = identity(&authority, 2, PeerRole::Member);
+    let node = start(&authority, 1, PeerMembershipRole::Member);
+    let own = identity(&authority, 2, PeerMembershipRole::Member);
     let try_hello = async |bytes: &[u8]| {
         let (_endpoint, connecting) = connect(Some(&own), &node);
         let connection = connecting.await.unwrap();
@@ -64,8 +64,8 @@ async fn hello_that_contradicts_its_certificate_is_refused() {
 #[tokio::test]
 async fn sizes_and_kinds_are_checked_by_the_receiver_too() {
     let authority = authority(1);
-    let node = start(&authority, 1, PeerRole::Member);
-    let (_endpoint, connecting) = connect(Some(&identity(&authority, 2, PeerRole::Member)), &node);
+    let node = start(&authority, 1, PeerMembershipRole::Member);
+    let (_endpoint, connecting) = connect(Some(&identity(&authority, 2, PeerMembershipRole::Member)), &node);
     let connection = connecting.await.unwrap();
     assert_eq!(send_hello(&connection, &hello().to_bytes()).await.verdict, HandshakeVerdict::Accepted);
     let header = RpcRequestHeader { kind: RpcStreamKind::Call, method: ECHO, body_bytes: 0, timeout_ms: 1000 };

@@ -1,7 +1,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use pollux_link::{DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass};
+use pollux_link::{DialError, PeerAddress, PeerMembershipRole, QuicEndpointOptions, RpcCallError, TrafficClass};
 use pollux_wire::{
     VERSION,
     id::{ClusterId, NodeId},
@@ -17,8 +17,8 @@ async fn dial_error(from: &LinkTestNode, to: PeerAddress) -> DialError {
 
 #[tokio::test]
 async fn foreign_cluster_is_reported_and_counted() {
-    let ours = start(&authority(1), 1, PeerRole::Member);
-    let theirs = start(&authority(2), 2, PeerRole::Member);
+    let ours = start(&authority(1), 1, PeerMembershipRole::Member);
+    let theirs = start(&authority(2), 2, PeerMembershipRole::Member);
 
     let error = dial_error(&ours, theirs.peer_address()).await;
     let DialError::WrongCluster { ours: mine, theirs: other, .. } = &error else { panic!("{error}") };
@@ -31,8 +31,8 @@ async fn foreign_cluster_is_reported_and_counted() {
 
 #[tokio::test]
 async fn other_ca_with_same_cluster_id_is_refused() {
-    let ours = start(&authority(1), 1, PeerRole::Member);
-    let impostor = start(&authority(1), 2, PeerRole::Member);
+    let ours = start(&authority(1), 1, PeerMembershipRole::Member);
+    let impostor = start(&authority(1), 2, PeerMembershipRole::Member);
     let error = dial_error(&ours, impostor.peer_address()).await;
     assert!(matches!(error, DialError::WrongCluster { theirs: None, .. } | DialError::NotPollux { .. }), "{error:?}");
     assert!(impostor.service.calls.lock().unwrap().is_empty());
@@ -50,7 +50,8 @@ async fn wrong_node_at_address_is_refused() {
 #[tokio::test]
 async fn unauthorized_role_is_refused_and_counted() {
     let authority = authority(1);
-    let (witness, member) = (start(&authority, 1, PeerRole::Witness), start(&authority, 2, PeerRole::Member));
+    let (witness, member) =
+        (start(&authority, 1, PeerMembershipRole::Witness), start(&authority, 2, PeerMembershipRole::Member));
     let call = async |method| witness.call(&member, method).await;
 
     let error = call(MEMBERS).await.unwrap_err();
@@ -64,7 +65,7 @@ async fn unauthorized_role_is_refused_and_counted() {
     assert!(matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::METHOD), "{error}");
 
     // Negative control: the same call is served if the certificate says that a member makes it.
-    let other = start(&authority, 3, PeerRole::Member);
+    let other = start(&authority, 3, PeerMembershipRole::Member);
     other.call(&member, MEMBERS).await.unwrap();
 }
 
@@ -88,8 +89,8 @@ async fn a_removed_node_is_refused_on_its_open_connection_and_on_a_new_one() {
 #[tokio::test]
 async fn version_mismatch_reports_both_versions() {
     let authority = authority(1);
-    let old = start(&authority, 1, PeerRole::Member);
-    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
+    let old = start(&authority, 1, PeerMembershipRole::Member);
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerMembershipRole::Member));
     options.version = 7;
     let new = start_with(options);
 
@@ -141,7 +142,7 @@ async fn garbage_is_counted_and_harmless() {
 
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
-    let b = start(&authority(1), 2, PeerRole::Member);
+    let b = start(&authority(1), 2, PeerMembershipRole::Member);
     let (_endpoint, connecting) = connect(None, &b);
 
     if let Ok(connection) = connecting.await {

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{CONSENSUS_IDLE, PeerRole, QuicEndpointOptions, TrafficClass};
+use pollux_link::{CONSENSUS_IDLE, PeerMembershipRole, QuicEndpointOptions, TrafficClass};
 
 use crate::harness::*;
 
@@ -27,8 +27,8 @@ fn a_peer_that_crashed_and_came_back_is_reached_before_the_idle_timeout() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (here, there) = (runtime(), runtime());
     let authority = authority(1);
-    let a = here.block_on(async { start(&authority, 1, PeerRole::Member) });
-    let b = there.block_on(async { start(&authority, 2, PeerRole::Member) });
+    let a = here.block_on(async { start(&authority, 1, PeerMembershipRole::Member) });
+    let b = there.block_on(async { start(&authority, 2, PeerMembershipRole::Member) });
     let (to, identity) = (b.peer_address(), b.endpoint.identity().clone());
     let call = || here.block_on(a.endpoint.call(&to, TrafficClass::Consensus, ECHO, Bytes::new(), TIMEOUT));
     call().unwrap();

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{PeerRole, PeerSessionOpenError, SessionStreamError, TrafficClass};
+use pollux_link::{PeerLinkStreamError, PeerMembershipRole, PeerSessionOpenError, TrafficClass};
 use pollux_wire::{limits, rpc_error_codes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -73,13 +73,13 @@ async fn dropped_stream_is_not_a_clean_end() {
     drop(send);
     // The mirror sees an error, not an end, and drops its own half in turn.
     let end = tokio::time::timeout(TIMEOUT, recv.read_chunk(100)).await.unwrap();
-    assert!(matches!(end, Err(SessionStreamError::Abandoned(_))), "{end:?}");
+    assert!(matches!(end, Err(PeerLinkStreamError::Abandoned(_))), "{end:?}");
 }
 
 #[tokio::test]
 async fn sessions_of_other_roles_or_kinds_are_refused_with_a_reason() {
     let authority = authority(1);
-    let (a, b) = (start(&authority, 1, PeerRole::Witness), start(&authority, 2, PeerRole::Member));
+    let (a, b) = (start(&authority, 1, PeerMembershipRole::Witness), start(&authority, 2, PeerMembershipRole::Member));
     for (kind, code) in [(MEMBERS_MIRROR, rpc_error_codes::ROLE), (63, rpc_error_codes::METHOD)] {
         let error = a.endpoint.open(&b.peer_address(), kind, Bytes::new(), 0, TIMEOUT).await.unwrap_err();
         assert!(matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == code), "{error}");

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use zerocopy::FromBytes;
 
 use super::{
-    HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageFrameError, PageFrameHeader, PageStreamPosition, RUN_BYTES,
-    RawPageFrameHeader, RawPageRun, checksum,
+    HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageFrameError, PageFrameHeader, PageFrameHeaderLayout,
+    PageRunWireHeader, PageStreamPosition, RUN_BYTES, checksum,
 };
 use crate::limits::PAGE_BYTES;
 
@@ -14,7 +14,7 @@ use crate::limits::PAGE_BYTES;
 #[derive(Debug)]
 pub struct DecodedPageBatch<'a> {
     stamp: PageStreamPosition,
-    runs: &'a [RawPageRun],
+    runs: &'a [PageRunWireHeader],
     content: &'a [u8],
 }
 
@@ -58,12 +58,12 @@ pub fn decode<'a>(
     if body.len() != checked.body_bytes() {
         return Err(PageFrameError::Length { announced_bytes: checked.body_bytes(), found_bytes: body.len() });
     }
-    let raw: RawPageFrameHeader = zerocopy::transmute!(*header);
+    let raw: PageFrameHeaderLayout = zerocopy::transmute!(*header);
     if checksum(raw, body) != raw.crc.get() {
         return Err(PageFrameError::Checksum);
     }
     let (runs, payload) = body.split_at(checked.runs * RUN_BYTES);
-    let runs = <[RawPageRun]>::ref_from_bytes(runs).map_err(|_| PageFrameError::Runs)?;
+    let runs = <[PageRunWireHeader]>::ref_from_bytes(runs).map_err(|_| PageFrameError::Runs)?;
     check_runs(runs, checked.pages, guest_pages)?;
     let content = if checked.compressed {
         scratch.resize(checked.pages * PAGE_BYTES, 0);
@@ -77,7 +77,7 @@ pub fn decode<'a>(
     Ok(DecodedPageBatch { stamp: checked.stamp, runs, content })
 }
 
-fn check_runs(runs: &[RawPageRun], pages_sent: usize, guest_pages: u64) -> Result<(), PageFrameError> {
+fn check_runs(runs: &[PageRunWireHeader], pages_sent: usize, guest_pages: u64) -> Result<(), PageFrameError> {
     let (mut next, mut sent) = (0_u64, 0_u64);
     for run in runs {
         let (first, pages) = (run.first.get(), u64::from(run.pages.get()));

@@ -12,8 +12,8 @@ use zerocopy::{
 };
 
 use super::{
-    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, PageStreamPosition, RUN_BYTES,
-    RawPageFrameHeader, RawPageRun, checksum,
+    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, PageFrameHeaderLayout, PageRunWireHeader,
+    PageStreamPosition, RUN_BYTES, checksum,
 };
 use crate::limits::{PAGE_BYTES, PAGES_PER_FRAME_MAX, RUNS_PER_FRAME_MAX};
 
@@ -201,7 +201,7 @@ impl PageEncoder {
             Ok((bytes, packed)) => (FLAG_LZ4, bytes, packed),
             Err(spare) => (0, self.filled, core::mem::replace(&mut self.gathered, spare)),
         };
-        let mut header = RawPageFrameHeader {
+        let mut header = PageFrameHeaderLayout {
             magic: MAGIC,
             format: FORMAT,
             flags,
@@ -219,8 +219,12 @@ impl PageEncoder {
         let range = start..HEADROOM_BYTES + payload_bytes;
         let (raw_header, body) = buffer[range.clone()].split_at_mut(HEADER_BYTES);
         for (slot, run) in body.chunks_exact_mut(RUN_BYTES).zip(&self.runs) {
-            let raw =
-                RawPageRun { first: U64::new(run.first), pages: U32::new(run.pages), kind: run.kind, zero: [0; 3] };
+            let raw = PageRunWireHeader {
+                first: U64::new(run.first),
+                pages: U32::new(run.pages),
+                kind: run.kind,
+                zero: [0; 3],
+            };
             slot.copy_from_slice(raw.as_bytes());
         }
         header.crc = U32::new(checksum(header, body));

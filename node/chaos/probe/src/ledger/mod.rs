@@ -18,7 +18,7 @@ pub use state::AckLedgerReport;
 use self::state::AckLedgerState;
 use crate::{
     guest_connection::{GuestProbeConnection, RETRY_PAUSE, unexpected_response},
-    instrument::ProbeInstrument,
+    instrument_interface::ProbeInstrument,
     threads::{ProbeThreads, SharedProbeState},
 };
 

@@ -12,7 +12,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{instrument::TOTAL, longest_gap::milliseconds};
+use crate::{instrument_interface::TOTAL, longest_gap::milliseconds};
 
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 /// Exit code: 0 PASS, 11 FAIL, 12 INCONCLUSIVE.
 #[derive(Debug, Parser)]
 #[command(name = "pollux-judge", version)]
-struct JudgeCliArgs {
+struct ProbeReportJudgeArgs {
     /// Name of the VM.
     vm: String,
     /// Reports of `pollux-probe ledger`. Only the last line of each file is used.
@@ -34,14 +34,16 @@ struct JudgeCliArgs {
 }
 
 fn main() -> ExitCode {
-    let (verdict, line) = judge(&JudgeCliArgs::parse()).unwrap_or_else(|error| {
+    let (verdict, line) = judge(&ProbeReportJudgeArgs::parse()).unwrap_or_else(|error| {
         (ChaosVerdict::Inconclusive, format!("{}  {error:#}", ChaosVerdict::Inconclusive.as_str()))
     });
     println!("{line}");
     ExitCode::from(verdict.exit_code())
 }
 
-fn judge(JudgeCliArgs { vm, ledger, blackout, owners, boot }: &JudgeCliArgs) -> Result<(ChaosVerdict, String)> {
+fn judge(
+    ProbeReportJudgeArgs { vm, ledger, blackout, owners, boot }: &ProbeReportJudgeArgs,
+) -> Result<(ChaosVerdict, String)> {
     let (ledger, datagrams, owners) =
         (last_report(ledger.as_deref())?, last_report(blackout.as_deref())?, last_report(owners.as_deref())?);
     let observed = ProbeReports { ledger: ledger.as_ref(), datagrams: datagrams.as_ref(), owners: owners.as_ref() };

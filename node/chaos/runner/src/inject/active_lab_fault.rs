@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    cancellation_flag::CancellationFlag,
-    cluster::inventory::ClusterInventory,
+    cancellation_flag::ChaosRunCancellationFlag,
+    cluster_status::inventory::ClusterInventory,
     inject::{
-        daemon_injector::DaemonFaultInjector,
+        daemon_injector::FaultInjectionApiClient,
         injector::{ChaosFaultInjector, LabInjector},
     },
-    judge::pre_fault::PreFaultState,
-    lab::lab_setup::ChaosTestbed,
+    judge::pre_fault::PreFaultGuestState,
+    lab::lab_setup::RunningLabTestbed,
     observe::durability_workload::STEP_INTERVAL,
     scenario::fault::Fault,
 };
@@ -39,15 +39,15 @@ pub struct ActiveLabFault {
     /// Its outcome.
     pub outcome: FaultOutcome,
     /// Each guest right before it, in their order.
-    pub pre_fault: Vec<PreFaultState>,
+    pub pre_fault: Vec<PreFaultGuestState>,
     /// The window in which other actions may have changed its effect on a guest, relative to the start of the run.
     pub window: (Duration, Duration),
 }
 
 /// Records the guests' state, injects the fault, waits for its duration and ends it.
 #[must_use]
-pub fn inject(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) -> ActiveLabFault {
-    let ChaosTestbed { journal, interrupt, .. } = testbed;
+pub fn inject(testbed: &RunningLabTestbed, fault: &Fault, before: &ClusterInventory) -> ActiveLabFault {
+    let RunningLabTestbed { journal, interrupt, .. } = testbed;
     burst_writes(testbed, fault, before);
     let started = Instant::now();
     loop {
@@ -55,7 +55,7 @@ pub fn inject(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) 
         let vms = testbed.nodes.vms().unwrap_or_else(|| before.vms.clone());
         journal.note(&format!("{} begins", fault.text()));
         let lab = LabInjector { testbed, vms: &vms };
-        let daemons = DaemonFaultInjector { lab };
+        let daemons = FaultInjectionApiClient { lab };
         // Daemons take a moment to agree on a fault. One from outside comes in the middle of an operator's work.
         let from_outside = testbed.is_busy && !matches!(fault, Fault::Internal { .. });
         let injector: &dyn ChaosFaultInjector = if from_outside { &lab } else { &daemons };
@@ -65,7 +65,7 @@ pub fn inject(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) 
         if !retry || started.elapsed() > FIND_QEMU_TIMEOUT || interrupt.is_set() {
             // A dead host affects only the guests that it had; an unresponsive one may still receive a migration.
             let until = if fault.isolates_node() { journal.now() } else { from + TAKEOVER_WINDOW };
-            let pre_fault = PreFaultState::all(testbed.guests, &vms);
+            let pre_fault = PreFaultGuestState::all(testbed.guests, &vms);
             return ActiveLabFault { outcome, pre_fault, window: (from, until) };
         }
         interrupt.sleep(RETRY_INTERVAL);
@@ -73,8 +73,8 @@ pub fn inject(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) 
 }
 
 /// Starts a write burst in the targeted guests. Only writes in flight can be torn or lost, and normally there are few.
-fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) {
-    let states = PreFaultState::all(testbed.guests, &before.vms);
+fn burst_writes(testbed: &RunningLabTestbed, fault: &Fault, before: &ClusterInventory) {
+    let states = PreFaultGuestState::all(testbed.guests, &before.vms);
     for (guest, (state, monitor)) in states.iter().zip(&testbed.monitors).enumerate() {
         if fault.hits(guest, &state.node) {
             monitor.burst_writes();
@@ -84,7 +84,7 @@ fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory
 }
 
 /// Starts a fault, and ends it after its duration or on interrupt.
-fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &CancellationFlag) -> FaultOutcome {
+fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &ChaosRunCancellationFlag) -> FaultOutcome {
     if let Err(error) = injector.begin(fault) {
         return FaultOutcome::Missed(error.to_string());
     }
@@ -128,7 +128,7 @@ mod tests {
         let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
         let inflicted = |fails_at| {
             let injector = MockInjector { calls: RefCell::default(), fails_at };
-            let outcome = apply_fault(&injector, &fault, &CancellationFlag::default());
+            let outcome = apply_fault(&injector, &fault, &ChaosRunCancellationFlag::default());
             (outcome, injector.calls.into_inner())
         };
         assert_eq!(inflicted(None), (FaultOutcome::Completed, vec!["begin", "end"]));

@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use crate::{
     child_process::{ChildExitReason, ChildProcessOutput},
-    cluster::cli_json::CliErrorOutput,
+    cluster_status::cli_json::ParsedCliErrorJson,
 };
 
 /// Timeout for a bounded command. The slowest waits for two minutes.
@@ -15,7 +15,7 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(300);
 /// A command crashed, hung or broke the contract of the CLI. Each string is its last output.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum CliRunError {
+pub enum CliCrashOrHangError {
     #[error("it cannot be started: {0}")]
     Spawn(#[from] io::Error),
     #[error("it succeeded without JSON output: {0}")]
@@ -62,7 +62,7 @@ impl CliRunOutcome {
 }
 
 /// A command's outcome and error message, unless it broke the contract of the CLI.
-pub type CliRunResult = Result<(CliRunOutcome, String), CliRunError>;
+pub type CliRunResult = Result<(CliRunOutcome, String), CliCrashOrHangError>;
 
 /// Longest time for this command.
 #[must_use]
@@ -82,29 +82,29 @@ fn follows_operation(args: &[String]) -> bool {
 /// The command did what no cluster state excuses: it crashed, hung, found differing replicas, or exited without the
 /// documented output.
 pub fn classify(args: &[String], output: &ChildProcessOutput) -> CliRunResult {
-    let cli_error = output.stderr.lines().rev().find_map(|line| serde_json::from_str::<CliErrorOutput>(line).ok());
+    let cli_error = output.stderr.lines().rev().find_map(|line| serde_json::from_str::<ParsedCliErrorJson>(line).ok());
     let message = || cli_error.as_ref().map_or_else(|| last_line(&output.stderr), |it| it.error.clone());
     let (code, outcome) = match output.end {
         ChildExitReason::Code(0) if serde_json::from_str::<serde_json::Value>(&output.stdout).is_ok() => {
             return Ok((CliRunOutcome::Done, String::new()));
         }
-        ChildExitReason::Code(0) => return Err(CliRunError::NoAnswer(last_line(&output.stdout))),
+        ChildExitReason::Code(0) => return Err(CliCrashOrHangError::NoAnswer(last_line(&output.stdout))),
         // Which of them it is depends on the moment: a volume that is on one node only is an invalid request to protect its VM.
         ChildExitReason::Code(code @ 2..=5) => (code, CliRunOutcome::Refused),
         ChildExitReason::Code(code @ (7 | 8)) => (code, CliRunOutcome::Failed),
         ChildExitReason::Code(code @ (6 | 9)) => (code, CliRunOutcome::Unknown),
-        ChildExitReason::Code(code) => return Err(CliRunError::Exit(code, message())),
-        ChildExitReason::Signal => return Err(CliRunError::Signal(message())),
+        ChildExitReason::Code(code) => return Err(CliCrashOrHangError::Exit(code, message())),
+        ChildExitReason::Signal => return Err(CliCrashOrHangError::Signal(message())),
         ChildExitReason::TimedOut if follows_operation(args) => {
             return Ok((CliRunOutcome::Unknown, "it is still running".to_owned()));
         }
-        ChildExitReason::TimedOut => return Err(CliRunError::Timeout(timeout(args).as_secs(), message())),
+        ChildExitReason::TimedOut => return Err(CliCrashOrHangError::Timeout(timeout(args).as_secs(), message())),
         ChildExitReason::Interrupted => return Ok((CliRunOutcome::Unknown, "the run was interrupted".to_owned())),
     };
     match cli_error {
         Some(it) if it.exit_code == code => Ok((outcome, it.error)),
-        Some(it) => Err(CliRunError::ExitMismatch(it.exit_code, code, it.error)),
-        None => Err(CliRunError::NoMessage(code, last_line(&output.stderr))),
+        Some(it) => Err(CliCrashOrHangError::ExitMismatch(it.exit_code, code, it.error)),
+        None => Err(CliCrashOrHangError::NoMessage(code, last_line(&output.stderr))),
     }
 }
 
@@ -115,7 +115,7 @@ fn last_line(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{ChildExitReason::*, CliRunOutcome::*, *};
-    use crate::cluster::inventory::split_args;
+    use crate::cluster_status::inventory::split_args;
 
     fn classify_line(line: &str, end: ChildExitReason, stdout: &str, stderr: &str) -> CliRunResult {
         classify(&split_args(line), &ChildProcessOutput { end, stdout: stdout.into(), stderr: stderr.into() })

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use pollux_api::{
-    AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, FaultyStorage, InjectFault, PermissionView,
+    AbortChaosRequest, AllowFaults, ApiError, ChaosPermissionView, ChaosView, FaultKind, FaultWay, InjectFault,
+    StorageFaultTarget,
 };
 use pollux_http::client::ApiClient;
 use pollux_lab::{LabDaemonState, LabLinkSelector, LabNamespaceHost};
@@ -12,7 +13,7 @@ use pollux_state::chaos::{self, ALLOWED_MS_MAX, FAULTS_MAX};
 use tokio::{runtime, time};
 
 use crate::{
-    cluster::{cli_json::Vm, inventory::EXTRA_VOLUME},
+    cluster_status::{cli_json::Vm, inventory::EXTRA_VOLUME},
     inject::injector::{ChaosFaultInjector, FaultInjectionError, LabInjector},
     lab::guest_definitions::{GUESTS, node},
     observe::fdb_monitor::now_ms,
@@ -32,12 +33,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Requests faults through an unaffected daemon.
 #[derive(Clone, Copy, Debug)]
-pub struct DaemonFaultInjector<'a> {
+pub struct FaultInjectionApiClient<'a> {
     /// The fallback injector.
     pub lab: LabInjector<'a>,
 }
 
-impl ChaosFaultInjector for DaemonFaultInjector<'_> {
+impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
     fn begin(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         let Some(request) = to_request(fault, self.lab.vms) else { return self.lab.begin(fault) };
         let sent = self.send(fault, &InjectFault { accept: self.accepted_names(), ..request });
@@ -61,7 +62,7 @@ impl ChaosFaultInjector for DaemonFaultInjector<'_> {
     }
 }
 
-impl DaemonFaultInjector<'_> {
+impl FaultInjectionApiClient<'_> {
     /// Names that match every problem in the lab. It was just healthy, and concurrent operator jobs are intended.
     fn accepted_names(&self) -> Vec<String> {
         let nodes = self.lab.testbed.nodes.hosts().iter().map(|host| host.name().to_owned());
@@ -123,8 +124,8 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
 }
 
 /// The target of a storage fault.
-pub(crate) const fn storage(of_log: bool) -> FaultyStorage {
-    if of_log { FaultyStorage::Log } else { FaultyStorage::Pools }
+pub(crate) const fn storage(of_log: bool) -> StorageFaultTarget {
+    if of_log { StorageFaultTarget::Log } else { StorageFaultTarget::Pools }
 }
 
 /// Converts a fault kind to the API type.
@@ -156,11 +157,11 @@ async fn inject(client: &ApiClient, request: &InjectFault) -> Result<(), ApiErro
         time::sleep(POLL_INTERVAL).await;
     };
     let until = now_ms().saturating_add(request.for_ms).saturating_add(PERMISSION_MARGIN_MS);
-    let covers = |it: &PermissionView| it.left > 0 && it.until > until;
+    let covers = |it: &ChaosPermissionView| it.left > 0 && it.until > until;
     if !permission.as_ref().is_some_and(covers) {
         let operator = OPERATOR.to_owned();
         if permission.is_some() {
-            client.abort_faults(&AbortFaults { operator: operator.clone() }).await?;
+            client.abort_faults(&AbortChaosRequest { operator: operator.clone() }).await?;
         }
         let (for_s, at_most) = (ALLOWED_MS_MAX / 1_000, FAULTS_MAX);
         client.allow_faults(&AllowFaults { for_s, operator, at_most, ..AllowFaults::default() }).await?;

@@ -12,10 +12,10 @@ use pollux_state::chaos::FaultKind;
 use pollux_wire::rpc_error_codes::error_chain;
 
 use crate::{
-    cluster::cli_json::Vm,
+    cluster_status::cli_json::Vm,
     lab::{
         guest_definitions::{GUESTS, node},
-        lab_setup::ChaosTestbed,
+        lab_setup::RunningLabTestbed,
     },
     observe::qemu_processes,
     scenario::fault::Fault,
@@ -74,7 +74,7 @@ pub trait ChaosFaultInjector {
 #[derive(Clone, Copy, Debug)]
 pub struct LabInjector<'a> {
     /// The lab.
-    pub testbed: &'a ChaosTestbed,
+    pub testbed: &'a RunningLabTestbed,
     /// Its VMs, as they were right before.
     pub vms: &'a [Vm],
 }

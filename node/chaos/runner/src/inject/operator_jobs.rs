@@ -1,27 +1,27 @@
 //! Runs operator jobs, and reports commands that violate the CLI contract.
 
 use crate::{
-    inject::cli_outcome::{self, CliRunError, CliRunOutcome},
+    inject::cli_outcome::{self, CliCrashOrHangError, CliRunOutcome},
     judge::operator_actions::OperatorAction,
-    lab::{lab_setup::ChaosTestbed, node_cli::LabCliQueryError},
-    scenario::operator_job::{OperatorJob, OperatorJobKind},
+    lab::{lab_setup::RunningLabTestbed, node_cli::LabCliQueryError},
+    scenario::operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
 };
 
 /// A command line and its failure. Like [`LabCliQueryError`], it has no `source`.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum OperatorCommandError {
+pub enum ChaosOperatorCliError {
     #[error("{0}: {1}")]
     Spawn(String, LabCliQueryError),
     #[error("`{0}`: {1}")]
-    Command(String, CliRunError),
+    Command(String, CliCrashOrHangError),
 }
 
 /// The outcome of a job.
 #[derive(Clone, Debug)]
-pub struct OperatorJobResult {
+pub struct ChaosOperatorJobResult {
     /// The job.
-    pub job: OperatorJob,
+    pub job: ChaosScenarioOperatorJob,
     /// Each of its commands.
     pub actions: Vec<OperatorAction>,
     /// Crashes, hangs and invalid responses.
@@ -32,10 +32,14 @@ pub struct OperatorJobResult {
 
 /// Runs the commands of one job on one of the nodes.
 #[must_use]
-pub fn run_job(testbed: &ChaosTestbed, job: OperatorJob, commands: Vec<Vec<String>>) -> OperatorJobResult {
-    let ChaosTestbed { nodes, journal, interrupt, .. } = testbed;
-    let mut result = OperatorJobResult { job, actions: Vec::new(), violations: Vec::new(), grown_to: None };
-    let OperatorJob { kind, guest, .. } = job;
+pub fn run_job(
+    testbed: &RunningLabTestbed,
+    job: ChaosScenarioOperatorJob,
+    commands: Vec<Vec<String>>,
+) -> ChaosOperatorJobResult {
+    let RunningLabTestbed { nodes, journal, interrupt, .. } = testbed;
+    let mut result = ChaosOperatorJobResult { job, actions: Vec::new(), violations: Vec::new(), grown_to: None };
+    let ChaosScenarioOperatorJob { kind, guest, .. } = job;
     interrupt.sleep(job.after);
     for args in commands {
         if interrupt.is_set() {
@@ -45,7 +49,7 @@ pub fn run_job(testbed: &ChaosTestbed, job: OperatorJob, commands: Vec<Vec<Strin
         match run_command(testbed, job.via(nodes.hosts().len()), &args) {
             Ok((outcome, response)) => {
                 result.actions.push(OperatorAction { kind, guest, from, until: journal.now(), outcome });
-                if kind == OperatorJobKind::Grow && outcome == CliRunOutcome::Done {
+                if kind == ChaosOperatorJobKind::Grow && outcome == CliRunOutcome::Done {
                     result.grown_to = response["size_bytes"].as_u64();
                 }
             }
@@ -60,13 +64,13 @@ pub fn run_job(testbed: &ChaosTestbed, job: OperatorJob, commands: Vec<Vec<Strin
 /// # Errors
 /// The command crashed, hung or gave an invalid response.
 pub fn run_command(
-    ChaosTestbed { nodes, journal, .. }: &ChaosTestbed,
+    RunningLabTestbed { nodes, journal, .. }: &RunningLabTestbed,
     via: usize,
     args: &[String],
-) -> Result<(CliRunOutcome, serde_json::Value), OperatorCommandError> {
+) -> Result<(CliRunOutcome, serde_json::Value), ChaosOperatorCliError> {
     let line = format!("{}# pollux {}", nodes.hosts()[via].name(), args.join(" "));
     journal.note(&line);
-    let output = nodes.run(via, args).map_err(|error| OperatorCommandError::Spawn(line.clone(), error))?;
+    let output = nodes.run(via, args).map_err(|error| ChaosOperatorCliError::Spawn(line.clone(), error))?;
     match cli_outcome::classify(args, &output) {
         Ok((outcome, reason)) => {
             let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
@@ -75,7 +79,7 @@ pub fn run_command(
         }
         Err(reason) => {
             journal.note(&format!("{line} -> BROKEN: {reason}"));
-            Err(OperatorCommandError::Command(line, reason))
+            Err(ChaosOperatorCliError::Command(line, reason))
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{cluster::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::ChaosTestbed};
+use crate::{cluster_status::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::RunningLabTestbed};
 
 /// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
 /// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
@@ -19,7 +19,7 @@ pub enum PostFaultRecoveryError {
     #[error("the daemon of {0} exited unexpectedly")]
     DaemonExited(String),
     #[error(transparent)]
-    Cleanup(#[from] operator_jobs::OperatorCommandError),
+    Cleanup(#[from] operator_jobs::ChaosOperatorCliError),
     #[error("the cluster is still unhealthy after {waited_s} s: {finding}")]
     Timeout { waited_s: u64, finding: String },
 }
@@ -29,7 +29,7 @@ pub enum PostFaultRecoveryError {
 /// # Errors
 /// A problem remains after [`RECOVERY_TIMEOUT`], a daemon exited unexpectedly, or a cleanup command violated the CLI
 /// contract.
-pub fn wait_healthy(testbed: &ChaosTestbed) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
+pub fn wait_healthy(testbed: &RunningLabTestbed) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
     let started = Instant::now();
     while !testbed.interrupt.is_set() {
         if let Some(node) = testbed.stopped_node() {

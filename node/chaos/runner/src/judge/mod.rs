@@ -1,6 +1,6 @@
 //! Turns observations into a record, and the record into a verdict.
 
-pub mod fault_effects;
+pub mod fault_impact_per_guest;
 pub mod operator_actions;
 pub mod outage_phases;
 pub mod pre_fault;

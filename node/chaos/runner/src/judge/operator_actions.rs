@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{inject::cli_outcome::CliRunOutcome, scenario::operator_job::OperatorJobKind};
+use crate::{inject::cli_outcome::CliRunOutcome, scenario::operator_job::ChaosOperatorJobKind};
 
 /// One command of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperatorAction {
     /// The kind of its job.
-    pub kind: OperatorJobKind,
+    pub kind: ChaosOperatorJobKind,
     /// The number of its guest.
     pub guest: usize,
     /// Start time, relative to the start of the run.
@@ -47,20 +47,22 @@ impl OperatorImpact {
             let is_target = action.guest == guest;
             match action.kind {
                 // The guest may take any time to shut down.
-                OperatorJobKind::Restart => {
+                ChaosOperatorJobKind::Restart => {
                     restarts.extend(is_target.then_some(!overlaps && action.outcome == CliRunOutcome::Done))
                 }
-                OperatorJobKind::Migrate | OperatorJobKind::Failover => impact.migrates |= is_target && overlaps,
-                OperatorJobKind::Drain => impact.migrates |= overlaps,
-                OperatorJobKind::MoveVolume | OperatorJobKind::RemoveReplica => {
+                ChaosOperatorJobKind::Migrate | ChaosOperatorJobKind::Failover => {
+                    impact.migrates |= is_target && overlaps
+                }
+                ChaosOperatorJobKind::Drain => impact.migrates |= overlaps,
+                ChaosOperatorJobKind::MoveVolume | ChaosOperatorJobKind::RemoveReplica => {
                     impact.moves_replica |= is_target && overlaps
                 }
-                OperatorJobKind::Protect => impact.reprotects |= is_target && overlaps,
-                OperatorJobKind::Snapshot
-                | OperatorJobKind::Attach
-                | OperatorJobKind::Nic
-                | OperatorJobKind::Grow
-                | OperatorJobKind::AddReplica => {}
+                ChaosOperatorJobKind::Protect => impact.reprotects |= is_target && overlaps,
+                ChaosOperatorJobKind::Snapshot
+                | ChaosOperatorJobKind::Attach
+                | ChaosOperatorJobKind::Nic
+                | ChaosOperatorJobKind::Grow
+                | ChaosOperatorJobKind::AddReplica => {}
             }
         }
         impact.restarts = !restarts.is_empty();
@@ -71,10 +73,10 @@ impl OperatorImpact {
 
 #[cfg(test)]
 mod tests {
-    use super::{CliRunOutcome::*, OperatorJobKind::*, *};
+    use super::{ChaosOperatorJobKind::*, CliRunOutcome::*, *};
 
     fn impact_of(
-        kind: OperatorJobKind,
+        kind: ChaosOperatorJobKind,
         guest: usize,
         (from, until): (u64, u64),
         outcome: CliRunOutcome,

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::{
-    cluster::cli_json::{Failover, Failovers},
+    cluster_status::cli_json::{Failover, Failovers},
     judge::record::OutagePhase,
 };
 

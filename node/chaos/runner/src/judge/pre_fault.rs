@@ -3,14 +3,14 @@
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    cluster::cli_json::{Secondary, Vm},
+    cluster_status::cli_json::{Secondary, Vm},
     judge::operator_actions::OperatorImpact,
-    lab::guest_definitions::{LabGuest, LabGuestProtection},
+    lab::guest_definitions::{LabGuestProtection, LabVmDefinition},
 };
 
 /// The state of one guest just before a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PreFaultState {
+pub struct PreFaultGuestState {
     /// The node that ran it; empty: none did.
     pub node: String,
     /// The wanted protection, which an operator may have changed for a while.
@@ -19,10 +19,10 @@ pub struct PreFaultState {
     pub paired: bool,
 }
 
-impl PreFaultState {
+impl PreFaultGuestState {
     /// The state of each of these guests, in order.
     #[must_use]
-    pub fn all(guests: &[LabGuest], vms: &[Vm]) -> Vec<Self> {
+    pub fn all(guests: &[LabVmDefinition], vms: &[Vm]) -> Vec<Self> {
         let none = Vm::default();
         guests.iter().map(|guest| Self::from_vm(vms.iter().find(|vm| vm.name == guest.name).unwrap_or(&none))).collect()
     }
@@ -96,14 +96,17 @@ mod tests {
         let paired = |mutate: fn(&mut Vm)| {
             let mut vms = healthy_cluster().vms;
             mutate(&mut vms[0]);
-            PreFaultState::all(&GUESTS, &vms)[0].paired
+            PreFaultGuestState::all(&GUESTS, &vms)[0].paired
         };
         assert!(paired(|_| ()));
         assert!(!paired(|vm| vm.secondary = None));
-        assert!(!paired(|vm| vm.secondary = Some(crate::cluster::cli_json::secondary_on("n2".into()))));
+        assert!(!paired(|vm| vm.secondary = Some(crate::cluster_status::cli_json::secondary_on("n2".into()))));
         assert!(paired(|vm| vm.operation = Some("a move".into())));
         assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|secondary| secondary.leaves = true)));
-        let all = PreFaultState::all(&GUESTS, &healthy_cluster().vms);
-        assert_eq!(all[1], PreFaultState { node: "n2".into(), protection: LabGuestProtection::Restart, paired: false });
+        let all = PreFaultGuestState::all(&GUESTS, &healthy_cluster().vms);
+        assert_eq!(
+            all[1],
+            PreFaultGuestState { node: "n2".into(), protection: LabGuestProtection::Restart, paired: false }
+        );
     }
 }

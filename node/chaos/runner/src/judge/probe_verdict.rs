@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_probe::{blackout::BlackoutReport, ledger::AckLedgerReport, split_brain::SplitBrainReport};
+use pollux_probe::{blackout::ProbeBlackoutStats, ledger::AckLedgerReport, split_brain::SplitBrainReport};
 
 use crate::judge::{
     record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, SplitBrainCheck},
@@ -17,7 +17,7 @@ pub struct ProbeReports<'a> {
     /// Requests over TCP.
     pub ledger: Option<&'a AckLedgerReport>,
     /// Datagrams.
-    pub datagrams: Option<&'a BlackoutReport>,
+    pub datagrams: Option<&'a ProbeBlackoutStats>,
     /// The nodes that emitted its frames.
     pub owners: Option<&'a SplitBrainReport>,
 }
@@ -99,13 +99,13 @@ pub fn describe_losses(ledger: &AckLedgerReport) -> Vec<String> {
 mod tests {
     use super::*;
 
-    type Reports = (AckLedgerReport, BlackoutReport, SplitBrainReport);
+    type Reports = (AckLedgerReport, ProbeBlackoutStats, SplitBrainReport);
 
     /// The verdict on healthy reports with one change applied.
     fn judge_with(boot: Option<&str>, mutate: fn(&mut Reports)) -> String {
         let mut reports = (
             AckLedgerReport { acked: 9, boot_ids: ["b1".to_owned()].into(), ..AckLedgerReport::default() },
-            BlackoutReport { answered: 9, boot_ids: ["b1".to_owned()].into(), ..BlackoutReport::default() },
+            ProbeBlackoutStats { answered: 9, boot_ids: ["b1".to_owned()].into(), ..ProbeBlackoutStats::default() },
             SplitBrainReport { owners_max: 1, ..SplitBrainReport::default() },
         );
         mutate(&mut reports);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     judge::record::{ChaosRunRecord, FaultRoundRecord},
     observe::fdb_monitor,
     output::{formatting::whole_ms, journal::format_elapsed, report, run_files},
@@ -48,7 +48,7 @@ impl<'a> ChaosRunRecorder<'a> {
     }
 
     /// Records a fault without a target, and pauses before the next one.
-    pub(crate) fn skip_round(&mut self, round: FaultRoundRecord, interrupt: &CancellationFlag) {
+    pub(crate) fn skip_round(&mut self, round: FaultRoundRecord, interrupt: &ChaosRunCancellationFlag) {
         self.add(FaultRoundRecord { at_ms: self.now_ms(), ..round });
         interrupt.sleep(MISSED_PAUSE);
     }

@@ -39,7 +39,7 @@ impl LabGuestProtection {
 
 /// A VM, with one volume.
 #[derive(Clone, Copy, Debug)]
-pub struct LabGuest {
+pub struct LabVmDefinition {
     /// Its name.
     pub name: &'static str,
     /// Its protection, which an operator may change for a while.
@@ -49,12 +49,12 @@ pub struct LabGuest {
 }
 
 /// All of them.
-pub const GUESTS: [LabGuest; 5] = [
-    LabGuest { name: "c-lockstep", protection: LabGuestProtection::Lockstep, nodes: &[1, 2, 3] },
-    LabGuest { name: "c-restart1", protection: LabGuestProtection::Restart, nodes: &[2, 3] },
-    LabGuest { name: "c-restart2", protection: LabGuestProtection::Restart, nodes: &[3, 1, 2] },
-    LabGuest { name: "c-none1", protection: LabGuestProtection::None, nodes: &[3, 1] },
-    LabGuest { name: "c-none2", protection: LabGuestProtection::None, nodes: &[1, 2] },
+pub const GUESTS: [LabVmDefinition; 5] = [
+    LabVmDefinition { name: "c-lockstep", protection: LabGuestProtection::Lockstep, nodes: &[1, 2, 3] },
+    LabVmDefinition { name: "c-restart1", protection: LabGuestProtection::Restart, nodes: &[2, 3] },
+    LabVmDefinition { name: "c-restart2", protection: LabGuestProtection::Restart, nodes: &[3, 1, 2] },
+    LabVmDefinition { name: "c-none1", protection: LabGuestProtection::None, nodes: &[3, 1] },
+    LabVmDefinition { name: "c-none2", protection: LabGuestProtection::None, nodes: &[1, 2] },
 ];
 
 /// Number of guests in a lab without an operator: one per protection mode.
@@ -62,12 +62,12 @@ pub const PROTECTED_GUESTS: usize = 2;
 
 /// The first `count` guests.
 #[must_use]
-pub fn guests(count: usize) -> &'static [LabGuest] {
-    static ALL: [LabGuest; GUESTS.len()] = GUESTS;
+pub fn guests(count: usize) -> &'static [LabVmDefinition] {
+    static ALL: [LabVmDefinition; GUESTS.len()] = GUESTS;
     &ALL[..count.min(ALL.len())]
 }
 
-impl LabGuest {
+impl LabVmDefinition {
     /// The name of its volume.
     #[must_use]
     pub fn volume(&self) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use crate::lab::guest_definitions::{LabGuest, LabGuestProtection};
+use crate::lab::guest_definitions::{LabGuestProtection, LabVmDefinition};
 
 /// A difference from the plain guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl GuestHardwareVariant {
 
 /// The hardware of each guest. At least one of them has each feature.
 #[must_use]
-pub fn choose(seed: u64, guests: &[LabGuest]) -> Vec<Hardware> {
+pub fn choose(seed: u64, guests: &[LabVmDefinition]) -> Vec<Hardware> {
     let (mut random, mut all) = (StdRng::seed_from_u64(seed), vec![Hardware::new(); guests.len()]);
     for feature in GuestHardwareVariant::ALL {
         let can_have = |guest: &usize| {

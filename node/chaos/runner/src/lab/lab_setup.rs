@@ -10,15 +10,15 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use pollux_lab::{LabDaemonState, formation_timeout};
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     child_process::run_checked,
-    cluster::{
+    cluster_status::{
         cli_json::Vm,
         inventory::{EXTRA_VOLUME, POOLS, to_args},
     },
     inject::cli_outcome::{self, CliRunOutcome},
     lab::{
-        guest_definitions::{GUESTS, KERNEL_OPTIONS, LabGuest, MEMORY, address, guests, node},
+        guest_definitions::{GUESTS, KERNEL_OPTIONS, LabVmDefinition, MEMORY, address, guests, node},
         guest_hardware_variants::{GuestHardwareVariant, Hardware},
         node_cli::LabNodes,
         pool_directories::LabPoolDirectories,
@@ -30,7 +30,7 @@ use crate::{
         label_linearizability::LabelLinearizabilityProbe,
         vnc_viewer::ReconnectingVncViewer,
     },
-    output::journal::ChaosActionJournal,
+    output::journal::ChaosRunTextLog,
 };
 
 /// Initial size of each guest's volume, and of the hotplugged one.
@@ -70,9 +70,9 @@ impl TestbedConfig {
 
 /// A running testbed, torn down on drop.
 #[derive(Debug)]
-pub struct ChaosTestbed {
+pub struct RunningLabTestbed {
     /// Its guests.
-    pub guests: &'static [LabGuest],
+    pub guests: &'static [LabVmDefinition],
     /// One monitor per guest.
     pub monitors: Vec<GuestProbeSet>,
     viewers: Vec<ReconnectingVncViewer>,
@@ -86,20 +86,20 @@ pub struct ChaosTestbed {
     pub sizes: [u64; GUESTS.len()],
     /// An operator works on it.
     pub is_busy: bool,
-    pub(crate) journal: ChaosActionJournal,
+    pub(crate) journal: ChaosRunTextLog,
     /// Ends every wait in this lab.
-    pub(crate) interrupt: CancellationFlag,
+    pub(crate) interrupt: ChaosRunCancellationFlag,
     /// The lab. Dropped before the disks, which its daemons use.
     pub lab: TempLab,
     pub(crate) disks: LabPoolDirectories,
 }
 
-impl ChaosTestbed {
+impl RunningLabTestbed {
     /// Creates a lab and starts the guests. `started` is the start of the run.
     ///
     /// # Errors
     /// Something cannot be created or does not come up, or the run is interrupted.
-    pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &CancellationFlag) -> Result<Self> {
+    pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &ChaosRunCancellationFlag) -> Result<Self> {
         let guests = guests(config.vms);
         let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots)?;
         let lab = TempLab::up(&config.program, config.nodes)?;
@@ -109,7 +109,7 @@ impl ChaosTestbed {
         let users =
             LabelLinearizabilityProbe::start(nodes.hosts(), started).context("cannot start the label clients")?;
         let (monitors, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], config.busy);
-        let (viewers, journal, interrupt) = (Vec::new(), ChaosActionJournal::new(started), interrupt.clone());
+        let (viewers, journal, interrupt) = (Vec::new(), ChaosRunTextLog::new(started), interrupt.clone());
         let mut testbed =
             Self { guests, monitors, viewers, fdb, users, nodes, sizes, is_busy, journal, interrupt, lab, disks };
         testbed.wait_formed()?;
@@ -150,7 +150,7 @@ impl ChaosTestbed {
     }
 
     /// Creates a guest's volumes and its VM.
-    fn create(&self, config: &TestbedConfig, number: usize, guest: &LabGuest) -> Result<()> {
+    fn create(&self, config: &TestbedConfig, number: usize, guest: &LabVmDefinition) -> Result<()> {
         let (name, home, has) = (guest.name, guest.nodes[0], |feature| config.has(number, feature));
         let agent = if has(GuestHardwareVariant::NoAgent) { " pollux.agent=off" } else { "" };
         let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));

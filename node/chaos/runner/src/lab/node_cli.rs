@@ -4,14 +4,14 @@ use pollux_lab::LabNamespaceHost;
 use serde::de::DeserializeOwned;
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     child_process::{self, ChildExitReason, ChildProcessOutput},
-    cluster::{
+    cluster_status::{
         cli_json::{ClusterStatusJson, Failovers, Vm},
         inventory::{ClusterInventory, to_args},
     },
     inject::cli_outcome,
-    lab::guest_definitions::LabGuest,
+    lab::guest_definitions::LabVmDefinition,
     scoped_threads::parallel_map,
 };
 
@@ -29,21 +29,25 @@ pub enum LabCliQueryError {
 #[derive(Clone, Debug)]
 pub struct LabNodes {
     hosts: Vec<LabNamespaceHost>,
-    guests: &'static [LabGuest],
-    interrupt: CancellationFlag,
+    guests: &'static [LabVmDefinition],
+    interrupt: ChaosRunCancellationFlag,
 }
 
 impl LabNodes {
     /// Wraps hosts with these guests. Commands are killed on interrupt.
     #[must_use]
-    pub fn new(hosts: Vec<LabNamespaceHost>, guests: &'static [LabGuest], interrupt: &CancellationFlag) -> Self {
+    pub fn new(
+        hosts: Vec<LabNamespaceHost>,
+        guests: &'static [LabVmDefinition],
+        interrupt: &ChaosRunCancellationFlag,
+    ) -> Self {
         Self { hosts, guests, interrupt: interrupt.clone() }
     }
 
     /// A copy whose commands ignore interrupts.
     #[must_use]
     pub fn uninterruptible(&self) -> Self {
-        Self::new(self.hosts.clone(), self.guests, &CancellationFlag::default())
+        Self::new(self.hosts.clone(), self.guests, &ChaosRunCancellationFlag::default())
     }
 
     /// The hosts on which commands run.

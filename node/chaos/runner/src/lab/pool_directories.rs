@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::{
     child_process::run_checked,
-    cluster::inventory::POOLS,
+    cluster_status::inventory::POOLS,
     lab::{guest_definitions::node, teardown_watchdog::TeardownWatchdog},
 };
 

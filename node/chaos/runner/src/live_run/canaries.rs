@@ -14,18 +14,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_api::{ApiError, CreateVm, ErrorCode, Phase, VmView};
+use pollux_api::{ApiError, CreateVm, ErrorCode, VmOwnershipPhaseView, VmView};
 use pollux_http::client::ApiClient;
 use pollux_probe::guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT};
 use serde_json::json;
 
 use super::{
     canary_observer::{CanaryObserver, CanaryReport, is_watched},
-    daemon_endpoints::DaemonEndpoints,
+    daemon_endpoints::ChaosReachableDaemons,
     error::ChaosRunStopReason,
 };
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     lab::guest_definitions::KERNEL_OPTIONS,
     observe::{guest_monitor::BOOT_TIMEOUT, reachability_prober},
     scenario::scenario_file::CanaryVmSpec,
@@ -82,10 +82,10 @@ impl CanaryVms {
     /// A name or address is in use, or a VM does not come up.
     pub(super) fn create(
         &mut self,
-        endpoints: &mut DaemonEndpoints,
+        endpoints: &mut ChaosReachableDaemons,
         wanted: &[CanaryVmSpec],
         guest: &Path,
-        interrupt: &CancellationFlag,
+        interrupt: &ChaosRunCancellationFlag,
     ) -> Result<(), ApiError> {
         remove_stale(endpoints, wanted)?;
         let created = wanted.iter().try_for_each(|canary| self.add(endpoints, canary, guest, interrupt));
@@ -97,10 +97,10 @@ impl CanaryVms {
 
     fn add(
         &mut self,
-        endpoints: &DaemonEndpoints,
+        endpoints: &ChaosReachableDaemons,
         canary: &CanaryVmSpec,
         guest: &Path,
-        interrupt: &CancellationFlag,
+        interrupt: &ChaosRunCancellationFlag,
     ) -> Result<(), ApiError> {
         let (name, ip) = (canary.name(), canary.address.ip);
         find_conflict(canary, &endpoints.vms()?).map_or(Ok(()), Err)?;
@@ -155,14 +155,14 @@ impl CanaryVms {
     ///
     /// # Errors
     /// Some remain. The error has their names and the cause.
-    pub(super) fn remove_all(&mut self, endpoints: &mut DaemonEndpoints) -> Result<(), CanaryCleanupError> {
+    pub(super) fn remove_all(&mut self, endpoints: &mut ChaosReachableDaemons) -> Result<(), CanaryCleanupError> {
         self.observers.clear();
         if self.may_exist { remove(endpoints, |vm| run_id(vm) == Some(self.run.as_str())) } else { Ok(()) }
     }
 }
 
 /// Removes the canaries of earlier runs, where they can be distinguished from those of an active run.
-fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[CanaryVmSpec]) -> Result<(), ApiError> {
+fn remove_stale(endpoints: &mut ChaosReachableDaemons, wanted: &[CanaryVmSpec]) -> Result<(), ApiError> {
     let mut created: Vec<VmView> = endpoints.vms()?;
     created.retain(|vm| run_id(vm).is_some());
     if created.is_empty() {
@@ -170,7 +170,7 @@ fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[CanaryVmSpec]) -> Res
     }
     // During an injected fault, canaries may be unresponsive yet in use.
     let is_busy = endpoints.snapshot(None)?.chaos.fault.is_some();
-    let is_left = |vm: &VmView| vm.phase == Phase::Stopped || !is_busy && is_orphaned(vm, wanted);
+    let is_left = |vm: &VmView| vm.phase == VmOwnershipPhaseView::Stopped || !is_busy && is_orphaned(vm, wanted);
     let (left, used): (Vec<VmView>, Vec<VmView>) = created.into_iter().partition(is_left);
     if let Some(vm) = used.iter().find(|vm| wanted.iter().any(|canary| canary.name() == vm.name)) {
         let name = &vm.name;
@@ -200,7 +200,10 @@ fn address_in(wanted: &[CanaryVmSpec], vm: &VmView) -> Option<Ipv4Addr> {
 }
 
 /// Switches VMs off and deletes them, until none is left.
-fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) -> Result<(), CanaryCleanupError> {
+fn remove(
+    endpoints: &mut ChaosReachableDaemons,
+    is_target: impl Fn(&VmView) -> bool,
+) -> Result<(), CanaryCleanupError> {
     let since = Instant::now();
     loop {
         let (left, mut cause): (Vec<String>, _) = match endpoints.vms() {
@@ -219,7 +222,7 @@ fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) 
             return Err(CanaryCleanupError { left, cause });
         }
         // The run may have ended because of lost connections or an interrupt.
-        endpoints.reconnect(&CancellationFlag::default());
+        endpoints.reconnect(&ChaosRunCancellationFlag::default());
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -268,7 +271,7 @@ fn request(canary: &CanaryVmSpec, guest: &Path, run: &str) -> Result<CreateVm, A
 }
 
 /// Waits until the guest answers.
-fn wait_for_guest(target: SocketAddr, interrupt: &CancellationFlag) -> Result<(), ChaosRunStopReason> {
+fn wait_for_guest(target: SocketAddr, interrupt: &ChaosRunCancellationFlag) -> Result<(), ChaosRunStopReason> {
     let started = Instant::now();
     loop {
         let Err(error) = GuestProbeConnection::wait(target, POLL_INTERVAL) else { return Ok(()) };

@@ -9,9 +9,9 @@ use std::{
 };
 
 use pollux_probe::{
-    blackout::{BlackoutProbe, BlackoutReport},
+    blackout::{BlackoutProbe, ProbeBlackoutStats},
     guest_connection::UDP_PORT,
-    instrument::ProbeInstrument as _,
+    instrument_interface::ProbeInstrument as _,
     ledger::{AckLedgerProbe, AckLedgerReport},
 };
 
@@ -96,7 +96,7 @@ impl Drop for CanaryObserver {
 }
 
 /// A reboot discards acknowledged requests and connections.
-fn build_report(ledger: &AckLedgerReport, blackout: &BlackoutReport, boots: usize) -> CanaryReport {
+fn build_report(ledger: &AckLedgerReport, blackout: &ProbeBlackoutStats, boots: usize) -> CanaryReport {
     let split_brain = ProbeReports { datagrams: Some(blackout), ..ProbeReports::default() }.split_brain();
     let lost = if boots > 0 { Vec::new() } else { describe_losses(ledger) };
     CanaryReport { acked: ledger.acked, boots, lost, split_brain }
@@ -125,22 +125,22 @@ fn probe_count(address: SocketAddr) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cancellation_flag::CancellationFlag;
+    use crate::cancellation_flag::ChaosRunCancellationFlag;
 
     #[test]
     fn reboot_excuses_lost_acks_but_not_split_brain() {
         let ledger = AckLedgerReport { acked: 9, lost_acks: 3, ..AckLedgerReport::default() };
-        let blackout = |late| BlackoutReport { late, ..BlackoutReport::default() };
+        let blackout = |late| ProbeBlackoutStats { late, ..ProbeBlackoutStats::default() };
         assert_eq!(build_report(&ledger, &blackout(0), 1), CanaryReport { acked: 9, boots: 1, ..Default::default() });
         assert!(build_report(&ledger, &blackout(0), 0).lost[0].contains("3 acknowledged requests"));
         assert!(build_report(&ledger, &blackout(2), 1).split_brain.is_some_and(|text| text.contains("2 probes")));
         // Both copies of a VM in lockstep are of one boot.
-        let stale = BlackoutReport { counter_regressions: 4, ..BlackoutReport::default() };
+        let stale = ProbeBlackoutStats { counter_regressions: 4, ..ProbeBlackoutStats::default() };
         assert!(build_report(&ledger, &stale, 0).split_brain.unwrap().contains("4 responses came from stale memory"));
     }
 
     /// A guest's echo on this host, which counts its answers.
-    fn echo(stop: &CancellationFlag) -> SocketAddr {
+    fn echo(stop: &ChaosRunCancellationFlag) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         socket.set_read_timeout(Some(Duration::from_millis(50))).expect("set");
         let (address, stop) = (socket.local_addr().expect("an address"), stop.clone());
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn the_client_of_another_run_is_noticed() {
-        let stop = CancellationFlag::default();
+        let stop = ChaosRunCancellationFlag::default();
         let address = echo(&stop);
         assert!(!is_watched(address), "nobody else asks");
         let other = BlackoutProbe::start(address, PROBE_INTERVAL).expect("a socket");

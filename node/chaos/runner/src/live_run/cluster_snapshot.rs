@@ -3,14 +3,14 @@
 use pollux_api::ChaosView;
 
 use crate::{
-    cluster::cli_json::{ClusterStatusJson, Vm, secondary_on},
+    cluster_status::cli_json::{ClusterStatusJson, Vm, secondary_on},
     lab::guest_definitions::LabGuestProtection,
     scenario::{scenario_file::CanaryVmSpec, victims::VictimResolver},
 };
 
 /// The cluster state at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ClusterSnapshot {
+pub(super) struct ChaosClusterObservation {
     /// `cluster status`.
     pub(super) cluster: ClusterStatusJson,
     /// `vm list`.
@@ -19,7 +19,7 @@ pub(super) struct ClusterSnapshot {
     pub(super) chaos: ChaosView,
 }
 
-impl ClusterSnapshot {
+impl ChaosClusterObservation {
     /// Three nodes. c-lockstep is on n1 and n2, c-restart1 on n2, c-restart2 on n3.
     #[cfg(test)]
     pub(super) fn healthy() -> Self {

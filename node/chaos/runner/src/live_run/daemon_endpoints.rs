@@ -16,8 +16,8 @@ use tokio::{
     time,
 };
 
-use super::cluster_snapshot::ClusterSnapshot;
-use crate::{cancellation_flag::CancellationFlag, ssh_tunnel::SshTunnel};
+use super::cluster_snapshot::ChaosClusterObservation;
+use crate::{cancellation_flag::ChaosRunCancellationFlag, ssh_tunnel::SshTunnel};
 
 /// Timeout for a query, after which the next daemon is tried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,8 +26,8 @@ type ApiResult<T> = Result<T, ApiError>;
 
 /// The daemons that a run can reach.
 #[derive(Debug)]
-pub(super) struct DaemonEndpoints {
-    endpoints: Vec<DaemonEndpoint>,
+pub(super) struct ChaosReachableDaemons {
+    endpoints: Vec<ChaosRunDaemonEndpoint>,
     runtime: Runtime,
     /// Id of their cluster.
     cluster: Option<String>,
@@ -39,7 +39,7 @@ pub(super) struct DaemonEndpoints {
 
 /// One daemon.
 #[derive(Debug)]
-struct DaemonEndpoint {
+struct ChaosRunDaemonEndpoint {
     /// Name of its node.
     node: String,
     client: ApiClient,
@@ -48,12 +48,12 @@ struct DaemonEndpoint {
     tunnel: Option<SshTunnel>,
 }
 
-impl DaemonEndpoints {
+impl ChaosReachableDaemons {
     /// Connects to the hosts in `via`, or else to the local daemon. The calling thread must outlive the result.
     ///
     /// # Errors
     /// A login fails, or a daemon does not respond or belongs to another cluster.
-    pub(super) fn open(via: &[String], socket: &Path, interrupt: &CancellationFlag) -> ApiResult<Self> {
+    pub(super) fn open(via: &[String], socket: &Path, interrupt: &ChaosRunCancellationFlag) -> ApiResult<Self> {
         let failed =
             |error: std::io::Error| ApiError::internal(format!("cannot set up the daemon connections: {error}"));
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -81,7 +81,7 @@ impl DaemonEndpoints {
             let reason = format!("{} is a node of another cluster", response.answered_by);
             return Err(ApiError::invalid(reason).todo("pass only nodes of the same cluster to --via"));
         }
-        self.endpoints.push(DaemonEndpoint { node: response.answered_by, client, host: host.cloned(), tunnel });
+        self.endpoints.push(ChaosRunDaemonEndpoint { node: response.answered_by, client, host: host.cloned(), tunnel });
         Ok(())
     }
 
@@ -92,7 +92,7 @@ impl DaemonEndpoints {
     }
 
     /// Reopens closed tunnels. A failed one is retried on the next call; the others serve meanwhile.
-    pub(super) fn reconnect(&mut self, interrupt: &CancellationFlag) {
+    pub(super) fn reconnect(&mut self, interrupt: &ChaosRunCancellationFlag) {
         for endpoint in &mut self.endpoints {
             let Some(host) = &endpoint.host else { continue };
             if endpoint.tunnel.as_mut().is_some_and(SshTunnel::is_open) {
@@ -155,9 +155,9 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// No daemon responds, or there is no quorum.
-    pub(super) fn snapshot(&self, except: Option<&str>) -> ApiResult<ClusterSnapshot> {
+    pub(super) fn snapshot(&self, except: Option<&str>) -> ApiResult<ChaosClusterObservation> {
         let (cluster, vms, chaos) = self.query(except, fetch_state)?;
-        Ok(ClusterSnapshot { cluster: view(&cluster)?, vms: view(&vms)?, chaos })
+        Ok(ChaosClusterObservation { cluster: view(&cluster)?, vms: view(&vms)?, chaos })
     }
 
     /// All VMs, in full detail.

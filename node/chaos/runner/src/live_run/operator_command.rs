@@ -3,19 +3,19 @@
 use std::{path::Path, process::Command, thread};
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     child_process,
-    cluster::inventory::split_args,
+    cluster_status::inventory::split_args,
     inject::cli_outcome::{self, CliRunResult},
-    scenario::operator_job::OperatorJobKind,
+    scenario::operator_job::ChaosOperatorJobKind,
     scoped_threads::join,
 };
 
 /// A command that has ended.
 #[derive(Debug)]
-pub(super) struct OperatorCommandResult {
+pub(super) struct ChaosOperatorCommandResult {
     /// Its kind.
-    pub(super) kind: OperatorJobKind,
+    pub(super) kind: ChaosOperatorJobKind,
     /// Its `pollux` arguments.
     pub(super) command: String,
     /// Its outcome and the reason. An error means that it violated the CLI contract.
@@ -26,21 +26,21 @@ pub(super) struct OperatorCommandResult {
 pub(super) fn run_concurrently<T, E>(
     program: &Path,
     socket: &Path,
-    (kind, line): &(OperatorJobKind, String),
+    (kind, line): &(ChaosOperatorJobKind, String),
     task: impl FnOnce() -> Result<T, E>,
-) -> (Result<T, E>, OperatorCommandResult) {
-    let stop = CancellationFlag::default();
+) -> (Result<T, E>, ChaosOperatorCommandResult) {
+    let stop = ChaosRunCancellationFlag::default();
     thread::scope(|scope| {
         let work = scope.spawn(|| run_command(program, socket, line, &stop));
         let other = task();
         if other.is_err() {
             stop.set();
         }
-        (other, OperatorCommandResult { kind: *kind, command: line.clone(), outcome: join(work) })
+        (other, ChaosOperatorCommandResult { kind: *kind, command: line.clone(), outcome: join(work) })
     })
 }
 
-fn run_command(program: &Path, socket: &Path, line: &str, stop: &CancellationFlag) -> CliRunResult {
+fn run_command(program: &Path, socket: &Path, line: &str, stop: &ChaosRunCancellationFlag) -> CliRunResult {
     let words = split_args(line);
     let mut pollux = Command::new(program);
     pollux.arg("--socket").arg(socket).args(&words).args(["-o", "json"]);
@@ -59,8 +59,8 @@ mod tests {
     use crate::{fixtures::error_text, inject::cli_outcome::CliRunOutcome};
 
     /// `sleep` in place of `pollux` rejects the arguments and exits with 1.
-    fn run_program(program: &str, task: Result<(), ()>) -> OperatorCommandResult {
-        let work = (OperatorJobKind::Migrate, "vm migrate web --to n2".to_owned());
+    fn run_program(program: &str, task: Result<(), ()>) -> ChaosOperatorCommandResult {
+        let work = (ChaosOperatorJobKind::Migrate, "vm migrate web --to n2".to_owned());
         let (other, result) = run_concurrently(Path::new(program), Path::new("/nonexistent/api.sock"), &work, || task);
         assert_eq!(other, task);
         result

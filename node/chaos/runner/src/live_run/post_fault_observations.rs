@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{cluster_snapshot::ClusterSnapshot, error::ChaosRunStopReason};
+use super::{cluster_snapshot::ChaosClusterObservation, error::ChaosRunStopReason};
 use crate::{
-    cluster::cli_json::{Failover, Failovers},
+    cluster_status::cli_json::{Failover, Failovers},
     judge::{
         outage_phases,
         record::{OutagePhase, VmSighting},
@@ -37,7 +37,7 @@ pub(super) struct OngoingOutage<'a> {
 
 impl PostFaultObservations {
     /// The cluster right before the fault.
-    pub(super) fn new(now_ms: u64, snapshot: &ClusterSnapshot) -> Self {
+    pub(super) fn new(now_ms: u64, snapshot: &ChaosClusterObservation) -> Self {
         let mut history = Self::default();
         history.add(now_ms, snapshot, &[]);
         history.failovers.clear();
@@ -45,7 +45,7 @@ impl PostFaultObservations {
     }
 
     /// Adds a snapshot, during which `victims` may be unresponsive.
-    pub(super) fn add(&mut self, now_ms: u64, snapshot: &ClusterSnapshot, victims: &[String]) {
+    pub(super) fn add(&mut self, now_ms: u64, snapshot: &ChaosClusterObservation, victims: &[String]) {
         let is_down = |health: &str| health == "suspect" || health == "down";
         let mut nodes = snapshot.cluster.nodes.iter();
         self.is_detected |= nodes.any(|node| is_down(&node.health) && victims.contains(&node.name));
@@ -79,7 +79,7 @@ impl PostFaultObservations {
 
 /// The reason to stop the run and its fault, if more is down than intended.
 pub(super) fn reason_to_stop<'a>(
-    snapshot: &ClusterSnapshot,
+    snapshot: &ChaosClusterObservation,
     victims: &[String],
     outage: impl IntoIterator<Item = OngoingOutage<'a>>,
 ) -> Option<ChaosRunStopReason> {
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn tracks_vm_nodes_and_outage_phases() {
-        let (victims, mut snapshot) = (["n1".to_owned()], ClusterSnapshot::healthy());
+        let (victims, mut snapshot) = (["n1".to_owned()], ChaosClusterObservation::healthy());
         snapshot.cluster.failovers.lockstep = failover("c-lockstep", 1_000);
         let mut history = PostFaultObservations::new(5, &snapshot);
         history.add(10, &snapshot, &victims);
@@ -122,8 +122,8 @@ mod tests {
     fn run_stops_on_unexpected_outage() {
         let victims = ["n1".to_owned()];
         let outage = |ms| OngoingOutage { vm: "web", ms, stop_ms: 6_000 };
-        let reason = |change: fn(&mut ClusterSnapshot), ms| {
-            let mut snapshot = ClusterSnapshot::healthy();
+        let reason = |change: fn(&mut ChaosClusterObservation), ms| {
+            let mut snapshot = ChaosClusterObservation::healthy();
             snapshot.cluster.nodes[0].health = "down".into();
             change(&mut snapshot);
             reason_to_stop(&snapshot, &victims, [outage(ms)]).map(|stop| stop.to_string())

@@ -6,26 +6,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_api::{AbortFaults, ApiError, ErrorKind, EventView, InjectFault};
+use pollux_api::{AbortChaosRequest, ApiError, ErrorKind, EventView, InjectFault};
 use pollux_http::client::ApiClient;
 
 use super::{
     RealHostChaosRun,
     canaries::CanaryVms,
-    cluster_snapshot::ClusterSnapshot,
+    cluster_snapshot::ChaosClusterObservation,
     error::{ChaosRunStopReason, FaultBlocker},
-    fault_effects::VmInFaultRound,
-    operator_command::{OperatorCommandResult, run_concurrently},
+    operator_command::{ChaosOperatorCommandResult, run_concurrently},
     post_fault_observations::{PostFaultObservations, reason_to_stop},
     targeting::{ResolvedFault, resolve_fault},
-    vm_outage_monitor::VmOutageMonitor,
+    user_vm_impact::VmInFaultRound,
+    vm_outage_monitor::ChaosVmOutageMonitor,
 };
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     inject::{cli_outcome::CliRunOutcome, daemon_injector::OPERATOR},
     judge::{
         operator_actions::{OperatorAction, OperatorImpact},
-        pre_fault::PreFaultState,
+        pre_fault::PreFaultGuestState,
         record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, PostFaultRecoveryResult, WatchedVmRecord},
         recorder::ChaosRunRecorder,
     },
@@ -55,9 +55,9 @@ type InjectResult = Result<Result<(), ApiError>, ChaosRunStopReason>;
 pub(super) struct RealHostChaosRunner<'a> {
     run: RealHostChaosRun,
     canaries: CanaryVms,
-    monitor: VmOutageMonitor,
+    monitor: ChaosVmOutageMonitor,
     log: ChaosRunRecorder<'a>,
-    interrupt: &'a CancellationFlag,
+    interrupt: &'a ChaosRunCancellationFlag,
 }
 
 impl<'a> RealHostChaosRunner<'a> {
@@ -68,7 +68,7 @@ impl<'a> RealHostChaosRunner<'a> {
     pub(super) fn start(
         run: RealHostChaosRun,
         print: &'a dyn Fn(&str),
-        interrupt: &'a CancellationFlag,
+        interrupt: &'a ChaosRunCancellationFlag,
     ) -> io::Result<Self> {
         let record = ChaosRunRecord {
             place: format!("the cluster of {}", run.nodes.join(", ")),
@@ -81,7 +81,7 @@ impl<'a> RealHostChaosRunner<'a> {
             ..ChaosRunRecord::default()
         };
         let log = ChaosRunRecorder::start(record, print);
-        let monitor = VmOutageMonitor::start(&run.file, run.vms.clone(), log.started)?;
+        let monitor = ChaosVmOutageMonitor::start(&run.file, run.vms.clone(), log.started)?;
         Ok(Self { run, canaries: CanaryVms::default(), monitor, log, interrupt })
     }
 
@@ -233,7 +233,7 @@ impl<'a> RealHostChaosRunner<'a> {
     ///
     /// # Errors
     /// It is still blocked after [`READY_TIMEOUT`], or the run is interrupted.
-    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ClusterSnapshot), FaultBlocker> {
+    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ChaosClusterObservation), FaultBlocker> {
         let (since, mut reported) = (Instant::now(), false);
         loop {
             let reason = match self.check_ready(wanted) {
@@ -251,14 +251,14 @@ impl<'a> RealHostChaosRunner<'a> {
         }
     }
 
-    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ClusterSnapshot), FaultBlocker> {
+    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ChaosClusterObservation), FaultBlocker> {
         let snapshot = self.run.endpoints.snapshot(None)?;
         let resolved = resolve_fault(wanted.number, &wanted.entry, &snapshot, &self.run.constraints)?;
         self.find_blocker(&resolved.request, &snapshot).map_or(Ok((resolved, snapshot)), Err)
     }
 
     /// The first condition that currently blocks this fault.
-    fn find_blocker(&self, request: &InjectFault, snapshot: &ClusterSnapshot) -> Option<FaultBlocker> {
+    fn find_blocker(&self, request: &InjectFault, snapshot: &ChaosClusterObservation) -> Option<FaultBlocker> {
         if let Some(fault) = &snapshot.chaos.fault {
             return Some(FaultBlocker::FaultActive { node: fault.node.clone(), fault: fault.text.clone() });
         }
@@ -328,7 +328,7 @@ impl<'a> RealHostChaosRunner<'a> {
     /// Ends the fault of a node before its time, and withdraws the permission.
     fn abort(&self, resolved: &ResolvedFault) {
         let node = &resolved.node;
-        let request = AbortFaults { operator: OPERATOR.to_owned() };
+        let request = AbortChaosRequest { operator: OPERATOR.to_owned() };
         let abort = async |client: &ApiClient| client.abort_faults(&request).await;
         // Try the node itself first: it may be cut off from the others.
         let response = self.run.endpoints.send_to(node, abort);
@@ -343,14 +343,14 @@ impl<'a> RealHostChaosRunner<'a> {
     fn effects(
         &mut self,
         resolved: &ResolvedFault,
-        before: &ClusterSnapshot,
+        before: &ChaosClusterObservation,
         history: &PostFaultObservations,
         events: &[EventView],
         impact: impl Fn(usize) -> OperatorImpact,
     ) -> Vec<FaultEffectOnVm> {
         let Self { canaries, log: ChaosRunRecorder { record, .. }, monitor, .. } = self;
         let of = |(number, vm): (usize, &WatchedVmRecord)| {
-            let (pre_fault, impact) = (PreFaultState::from_vm(before.vm(&vm.name)?), impact(number));
+            let (pre_fault, impact) = (PreFaultGuestState::from_vm(before.vm(&vm.name)?), impact(number));
             let limit_ms = record.limits.outage_ms(pre_fault.effective_protection(impact).0);
             let silence = monitor.worst_outage(&vm.name, limit_ms);
             let case = VmInFaultRound { vm: &vm.name, pre_fault, impact, history, events, silence };
@@ -362,11 +362,11 @@ impl<'a> RealHostChaosRunner<'a> {
     /// Converts an operator command to actions that may explain effects on a VM, and records its violations.
     fn operator_actions(
         &self,
-        result: OperatorCommandResult,
+        result: ChaosOperatorCommandResult,
         (from, until): (Duration, Duration),
         round: &mut FaultRoundRecord,
     ) -> Vec<OperatorAction> {
-        let OperatorCommandResult { kind, command, outcome } = result;
+        let ChaosOperatorCommandResult { kind, command, outcome } = result;
         let outcome = match outcome {
             Ok((outcome, reason)) => {
                 let failed = outcome != CliRunOutcome::Done;
@@ -387,7 +387,7 @@ impl<'a> RealHostChaosRunner<'a> {
     }
 
     /// The cluster state, from any node other than `except`.
-    fn snapshot(&self, except: Option<&str>) -> Result<ClusterSnapshot, ChaosRunStopReason> {
+    fn snapshot(&self, except: Option<&str>) -> Result<ChaosClusterObservation, ChaosRunStopReason> {
         let since = Instant::now();
         loop {
             match self.run.endpoints.snapshot(except) {
@@ -404,7 +404,11 @@ impl<'a> RealHostChaosRunner<'a> {
     }
 
     /// Stops the run if more is down than the fault explains.
-    fn check_damage(&self, snapshot: &ClusterSnapshot, resolved: &ResolvedFault) -> Result<(), ChaosRunStopReason> {
+    fn check_damage(
+        &self,
+        snapshot: &ChaosClusterObservation,
+        resolved: &ResolvedFault,
+    ) -> Result<(), ChaosRunStopReason> {
         let outages = self.monitor.ongoing_outages(resolved.work.is_some());
         reason_to_stop(snapshot, &resolved.victims, outages).map_or(Ok(()), Err)
     }
@@ -418,7 +422,7 @@ impl<'a> RealHostChaosRunner<'a> {
 ///
 /// # Errors
 /// The permission was revoked or has expired.
-fn remaining_faults(snapshot: &ClusterSnapshot) -> Result<u32, ChaosRunStopReason> {
+fn remaining_faults(snapshot: &ChaosClusterObservation) -> Result<u32, ChaosRunStopReason> {
     let is_aborted = snapshot.chaos.fault.as_ref().is_some_and(|fault| fault.aborted);
     let permission = snapshot.chaos.permission.as_ref().filter(|_| !is_aborted);
     permission.map(|permission| permission.left).ok_or(ChaosRunStopReason::NotPermitted)

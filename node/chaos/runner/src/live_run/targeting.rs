@@ -3,12 +3,12 @@
 use pollux_api::{FaultWay, InjectFault};
 use pollux_state::chaos::{FAULT_MS, FaultKind};
 
-use super::cluster_snapshot::ClusterSnapshot;
+use super::cluster_snapshot::ChaosClusterObservation;
 use crate::{
     inject::daemon_injector::{storage, to_api_kind},
     output::formatting::whole_ms,
     scenario::{
-        operator_job::OperatorJobKind,
+        operator_job::ChaosOperatorJobKind,
         scenario_file::{FaultTarget, ScenarioFaultEntry},
         targeting::kind_of,
         victims::{FaultTargetError, FaultVictim},
@@ -40,7 +40,7 @@ pub(super) struct ResolvedFault {
     /// Nodes that it concerns.
     pub(super) victims: Vec<String>,
     /// An operator's command at the same time.
-    pub(super) work: Option<(OperatorJobKind, String)>,
+    pub(super) work: Option<(ChaosOperatorJobKind, String)>,
 }
 
 impl ResolvedFault {
@@ -72,7 +72,7 @@ impl ResolvedFault {
 pub(super) fn resolve_fault(
     number: u32,
     entry: &ScenarioFaultEntry,
-    snapshot: &ClusterSnapshot,
+    snapshot: &ChaosClusterObservation,
     constraints: &FaultConstraints,
 ) -> Result<ResolvedFault, FaultTargetError> {
     if entry.with_vms {
@@ -113,7 +113,11 @@ pub(super) fn resolve_fault(
 }
 
 /// Rejects targets that are the primary or secondary of one of these VMs.
-fn check_excluded(victims: &[String], snapshot: &ClusterSnapshot, without: &[String]) -> Result<(), FaultTargetError> {
+fn check_excluded(
+    victims: &[String],
+    snapshot: &ChaosClusterObservation,
+    without: &[String],
+) -> Result<(), FaultTargetError> {
     for vm in without.iter().filter_map(|name| snapshot.vm(name)) {
         let secondary = vm.secondary.as_ref().map(|secondary| &secondary.node);
         if let Some(node) = vm.node.iter().chain(secondary).find(|node| victims.contains(node)) {
@@ -125,13 +129,13 @@ fn check_excluded(victims: &[String], snapshot: &ClusterSnapshot, without: &[Str
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::PermissionView;
+    use pollux_api::ChaosPermissionView;
 
     use super::*;
     use crate::fixtures::{error_text, fault_entry};
 
     fn resolve(fault: FaultKind, on: &str, constraints: &FaultConstraints) -> Result<ResolvedFault, FaultTargetError> {
-        resolve_fault(1, &fault_entry(fault, on), &ClusterSnapshot::healthy(), constraints)
+        resolve_fault(1, &fault_entry(fault, on), &ChaosClusterObservation::healthy(), constraints)
     }
 
     #[test]
@@ -159,8 +163,8 @@ mod tests {
 
     #[test]
     fn permission_limits_nodes_and_kinds() {
-        let mut snapshot = ClusterSnapshot::healthy();
-        snapshot.chaos.permission = Some(PermissionView {
+        let mut snapshot = ChaosClusterObservation::healthy();
+        snapshot.chaos.permission = Some(ChaosPermissionView {
             operator: "ada".into(),
             since: 0,
             until: 0,
@@ -198,7 +202,7 @@ mod tests {
     #[test]
     fn lab_only_faults_are_refused() {
         let pause = ScenarioFaultEntry { with_vms: true, ..fault_entry(FaultKind::Pause, "leader") };
-        let resolved = resolve_fault(1, &pause, &ClusterSnapshot::healthy(), &FaultConstraints::default());
+        let resolved = resolve_fault(1, &pause, &ChaosClusterObservation::healthy(), &FaultConstraints::default());
         assert!(error_text(resolved).contains("with-vms"));
     }
 }

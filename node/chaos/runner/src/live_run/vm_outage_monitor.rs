@@ -5,7 +5,7 @@ use std::{io, time::Instant};
 use super::post_fault_observations::OngoingOutage;
 use crate::{
     judge::record::{ObservedOutage, OutageLimits, WatchedVmRecord},
-    observe::reachability_prober::ReachabilityProber,
+    observe::reachability_prober::GuestReachabilityProber,
     output::formatting::whole_ms,
     scenario::scenario_file::{ScenarioFile, ScenarioWatchedVm},
 };
@@ -15,14 +15,14 @@ const STOP_FACTOR: u64 = 3;
 
 /// The monitor of all watched VMs.
 #[derive(Debug)]
-pub(super) struct VmOutageMonitor {
-    prober: ReachabilityProber,
+pub(super) struct ChaosVmOutageMonitor {
+    prober: GuestReachabilityProber,
     watches: Vec<ScenarioWatchedVm>,
     vms: Vec<WatchedVmRecord>,
     limits: OutageLimits,
 }
 
-impl VmOutageMonitor {
+impl ChaosVmOutageMonitor {
     /// Starts probing their addresses and the reference. `started` is the start of the run.
     ///
     /// # Errors
@@ -30,7 +30,7 @@ impl VmOutageMonitor {
     pub(super) fn start(file: &ScenarioFile, vms: Vec<WatchedVmRecord>, started: Instant) -> io::Result<Self> {
         let file = file.with_canaries_watched();
         let reference = file.reference.is_some().then_some(file.watches.len());
-        let prober = ReachabilityProber::start(file.addresses(), reference, started)?;
+        let prober = GuestReachabilityProber::start(file.addresses(), reference, started)?;
         Ok(Self { prober, vms, limits: file.within, watches: file.watches })
     }
 

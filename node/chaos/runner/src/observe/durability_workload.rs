@@ -8,7 +8,7 @@ use std::{io, net::SocketAddr, sync::Arc, thread, time::Duration};
 use parking_lot::Mutex;
 use pollux_probe::guest_connection::GuestProbeConnection;
 
-use crate::cancellation_flag::CancellationFlag;
+use crate::cancellation_flag::ChaosRunCancellationFlag;
 
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
 const BLOCKS: u32 = 512;
@@ -54,14 +54,14 @@ impl DurabilityWorkloadState {
 #[derive(Debug)]
 pub struct DurabilityWorkload {
     state: Arc<Mutex<DurabilityWorkloadState>>,
-    stop: CancellationFlag,
+    stop: ChaosRunCancellationFlag,
 }
 
 impl DurabilityWorkload {
     /// Starts it for the guest at this address, in the network of the calling thread.
     #[must_use]
     pub fn start(guest: SocketAddr, disk: &'static str) -> Self {
-        let workload = Self { state: Arc::default(), stop: CancellationFlag::default() };
+        let workload = Self { state: Arc::default(), stop: ChaosRunCancellationFlag::default() };
         let (state, stop) = (Arc::clone(&workload.state), workload.stop.clone());
         thread::spawn(move || {
             while !stop.is_set() {
@@ -97,7 +97,7 @@ fn run_session(
     address: SocketAddr,
     disk: &str,
     state: &Mutex<DurabilityWorkloadState>,
-    stop: &CancellationFlag,
+    stop: &ChaosRunCancellationFlag,
 ) -> io::Result<()> {
     let mut guest = GuestProbeConnection::connect(address, RESPONSE_TIMEOUT)?;
     let boot = guest.hello()?.boot;
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn lost_block_is_reported_despite_newer_blocks() {
         let state = Mutex::new(DurabilityWorkloadState { flushed: vec![5, 5], ..DurabilityWorkloadState::default() });
-        let stop = CancellationFlag::default();
+        let stop = ChaosRunCancellationFlag::default();
         assert!(run_session(guest("b1", "5 6"), "vda", &state, &stop).is_err(), "the connection ended");
         assert_eq!(state.lock().findings, DurabilityFindings { boots: vec!["b1".into()], errors: Vec::new() });
 
@@ -227,7 +227,7 @@ mod tests {
             boots: vec!["b1".into(), "b2".into()],
             ..DurabilityWorkloadState::default()
         });
-        assert!(run_session(guest("b1", "1"), "vda", &state, &CancellationFlag::default()).is_ok());
+        assert!(run_session(guest("b1", "1"), "vda", &state, &ChaosRunCancellationFlag::default()).is_ok());
         let findings = state.lock().findings.clone();
         assert!(findings.boots.is_empty() && findings.errors[0].contains("earlier boot b1"), "{findings:?}");
     }

@@ -10,15 +10,15 @@ use std::{
 
 use pollux_lab::LabNamespaceHost;
 use pollux_probe::{
-    blackout::{BlackoutProbe, BlackoutReport},
+    blackout::{BlackoutProbe, ProbeBlackoutStats},
     guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT},
-    instrument::ProbeInstrument as _,
+    instrument_interface::ProbeInstrument as _,
     ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
     linearizability_clients::{LinearizabilityOptions, LinearizabilityProbe, LinearizabilityReport},
 };
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     observe::{
         durability_workload::{DurabilityFindings, DurabilityWorkload},
         fdb_monitor::{FdbMonitor, MacSighting, now_ms},
@@ -76,7 +76,7 @@ pub struct GuestObservations {
     /// The linearizability check.
     pub registers: LinearizabilityReport,
     /// Outages.
-    pub blackout: BlackoutReport,
+    pub blackout: ProbeBlackoutStats,
     /// When probing started, in Unix milliseconds.
     pub probing_since_ms: u64,
     /// The nodes that emitted its frames.
@@ -160,7 +160,7 @@ impl GuestProbeSet {
     /// Waits until the workload runs in the current boot, audits the ledger, and has the guest verify its disk and
     /// memory. Returns the errors.
     #[must_use]
-    pub fn check_integrity(&self, size_bytes_min: u64, interrupt: &CancellationFlag) -> Vec<String> {
+    pub fn check_integrity(&self, size_bytes_min: u64, interrupt: &ChaosRunCancellationFlag) -> Vec<String> {
         let has_workload = |hello: &GuestHelloReply| self.workload.boots().last() == Some(&hello.boot);
         if let Err(failure) = wait_for_guest(&self.lan, self.address, interrupt, has_workload) {
             return vec![failure.to_string()];
@@ -210,7 +210,7 @@ pub enum GuestReadyTimeout {
 pub fn wait_for_guest(
     lan: &LabNamespaceHost,
     address: Ipv4Addr,
-    interrupt: &CancellationFlag,
+    interrupt: &ChaosRunCancellationFlag,
     is_ready: impl Fn(&GuestHelloReply) -> bool,
 ) -> Result<(), GuestReadyTimeout> {
     let started = Instant::now();

@@ -12,13 +12,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_api::{ErrorKind, LabelNode};
+use pollux_api::{ErrorKind, SetNodeLabelsRequest};
 use pollux_http::client::ApiClient;
 use pollux_lab::LabNamespaceHost;
 use pollux_probe::linearizability::RegisterHistories;
 use tokio::{runtime, task::JoinSet, time};
 
-use crate::{cancellation_flag::CancellationFlag, judge::record::LinearizabilityResult};
+use crate::{cancellation_flag::ChaosRunCancellationFlag, judge::record::LinearizabilityResult};
 
 /// Nodes whose labels they write.
 const LABELLED: [&str; 2] = ["n1", "n2"];
@@ -33,7 +33,7 @@ const PREFIX: &str = "order-";
 #[derive(Debug)]
 pub struct LabelLinearizabilityProbe {
     histories: Arc<Mutex<RegisterHistories>>,
-    stop: CancellationFlag,
+    stop: ChaosRunCancellationFlag,
 }
 
 struct LabelLinearizabilityClient {
@@ -52,7 +52,7 @@ impl LabelLinearizabilityProbe {
     /// The runtime cannot be created.
     pub fn start(hosts: &[LabNamespaceHost], started: Instant) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let users = Self { histories: Arc::default(), stop: CancellationFlag::default() };
+        let users = Self { histories: Arc::default(), stop: ChaosRunCancellationFlag::default() };
         let sockets: Vec<PathBuf> = hosts.iter().filter_map(LabNamespaceHost::socket).collect();
         let pause = REQUEST_INTERVAL * u32::try_from(sockets.len()).unwrap_or(u32::MAX);
         let user = |(number, socket): (usize, PathBuf)| LabelLinearizabilityClient {
@@ -106,7 +106,7 @@ impl LabelLinearizabilityClient {
     async fn write(&self, node: &str) {
         let register = format!("the labels of {node}");
         let value = self.histories.lock().register(&register).write(self.started.elapsed());
-        let labels = LabelNode { labels: vec![format!("{PREFIX}{value}")] };
+        let labels = SetNodeLabelsRequest { labels: vec![format!("{PREFIX}{value}")] };
         let outcome = self.client.label_node(node, &labels).await;
         let (now, mut histories) = (self.started.elapsed(), self.histories.lock());
         match outcome.map_err(|error| error.kind) {

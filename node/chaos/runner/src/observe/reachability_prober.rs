@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    cancellation_flag::CancellationFlag,
+    cancellation_flag::ChaosRunCancellationFlag,
     observe::outage_tracker::{OutageTracker, PROBE_INTERVAL_MS},
     output::formatting::whole_ms,
     scenario::scenario_file::{ProbeAddress, ProbeUrl},
@@ -35,13 +35,13 @@ const STATUS_BYTES: usize = 12;
 
 /// Probes until dropped.
 #[derive(Debug)]
-pub struct ReachabilityProber {
+pub struct GuestReachabilityProber {
     tracker: Arc<Mutex<OutageTracker>>,
     started: Instant,
-    stop: CancellationFlag,
+    stop: ChaosRunCancellationFlag,
 }
 
-impl ReachabilityProber {
+impl GuestReachabilityProber {
     /// Starts probing `addresses`, indexed from 0; one may be the reference. `started` is the start of the run.
     ///
     /// # Errors
@@ -49,7 +49,8 @@ impl ReachabilityProber {
     pub fn start(addresses: Vec<ProbeAddress>, reference: Option<usize>, started: Instant) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let tracker = OutageTracker::new(addresses.len(), reference, ms_since(started));
-        let prober = Self { tracker: Arc::new(Mutex::new(tracker)), started, stop: CancellationFlag::default() };
+        let prober =
+            Self { tracker: Arc::new(Mutex::new(tracker)), started, stop: ChaosRunCancellationFlag::default() };
         let (tracker, stop) = (Arc::clone(&prober.tracker), prober.stop.clone());
         thread::spawn(move || runtime.block_on(probe_loop(&addresses, &tracker, started, &stop)));
         Ok(prober)
@@ -61,7 +62,7 @@ impl ReachabilityProber {
     }
 }
 
-impl Drop for ReachabilityProber {
+impl Drop for GuestReachabilityProber {
     fn drop(&mut self) {
         self.stop.set();
     }
@@ -75,7 +76,7 @@ async fn probe_loop(
     addresses: &[ProbeAddress],
     tracker: &Mutex<OutageTracker>,
     started: Instant,
-    stop: &CancellationFlag,
+    stop: &ChaosRunCancellationFlag,
 ) {
     let (mut probes, mut ticks) = (JoinSet::new(), time::interval(Duration::from_millis(PROBE_INTERVAL_MS)));
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -234,7 +235,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addresses =
             vec![ProbeAddress::Tcp(listener.local_addr().expect("an address")), ProbeAddress::Tcp(server(""))];
-        let prober = ReachabilityProber::start(addresses, Some(1), Instant::now()).expect("a thread");
+        let prober = GuestReachabilityProber::start(addresses, Some(1), Instant::now()).expect("a thread");
         let silent_ms = || prober.with_tracker(|tracker, now_ms| tracker.outage_ms(0, now_ms));
         thread::sleep(Duration::from_secs(1));
         assert!(silent_ms() < 500);

@@ -11,9 +11,9 @@ use pollux_lab::LabNamespaceHost;
 
 use crate::{
     child_process::run_checked,
-    cluster::inventory::to_args,
+    cluster_status::inventory::to_args,
     judge::record::{FaultEffectOnVm, FaultRoundRecord},
-    lab::{guest_definitions::LabGuestProtection, lab_setup::ChaosTestbed},
+    lab::{guest_definitions::LabGuestProtection, lab_setup::RunningLabTestbed},
 };
 
 /// Lockstep outage that triggers a trace, in milliseconds: longer than a failover with an election.
@@ -25,7 +25,12 @@ const TRACE_LINES: usize = 400;
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn trace(testbed: &ChaosTestbed, round: &FaultRoundRecord, journal: &[String], dir: &Path) -> std::io::Result<()> {
+pub fn trace(
+    testbed: &RunningLabTestbed,
+    round: &FaultRoundRecord,
+    journal: &[String],
+    dir: &Path,
+) -> std::io::Result<()> {
     let notable =
         round.effects.iter().filter_map(|FaultEffectOnVm { vm, boots, excuse, hit, protection, silence, .. }| {
             let outage_ms = silence.as_ref().map_or(0, |silence| silence.ms);
@@ -54,7 +59,7 @@ pub fn unused_dir(wanted: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Some part could not be saved.
-pub fn preserve(testbed: ChaosTestbed, to: &Path, journal: &[String]) -> Result<()> {
+pub fn preserve(testbed: RunningLabTestbed, to: &Path, journal: &[String]) -> Result<()> {
     fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     fs::write(to.join("journal.txt"), journal.join("\n") + "\n").context("cannot write the journal")?;
     let nodes = testbed.nodes.uninterruptible();
@@ -76,7 +81,7 @@ pub fn preserve(testbed: ChaosTestbed, to: &Path, journal: &[String]) -> Result<
             run_checked(Command::new("cp").args(["--archive", "--sparse=always"]).arg(dir).arg(to))?;
         }
     }
-    let ChaosTestbed { monitors, fdb, users, lab, disks, .. } = testbed;
+    let RunningLabTestbed { monitors, fdb, users, lab, disks, .. } = testbed;
     drop((monitors, fdb, users));
     lab.destroy()?;
     disks.preserve(to)

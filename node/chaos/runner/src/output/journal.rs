@@ -6,12 +6,12 @@ use parking_lot::Mutex;
 
 /// Lines, each with the time since the beginning of the run. Several threads write them.
 #[derive(Debug)]
-pub struct ChaosActionJournal {
+pub struct ChaosRunTextLog {
     started: Instant,
     lines: Mutex<Vec<String>>,
 }
 
-impl ChaosActionJournal {
+impl ChaosRunTextLog {
     /// An empty journal for a run with this start time.
     #[must_use]
     pub fn new(started: Instant) -> Self {
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_round_has_the_lines_since_its_beginning() {
-        let journal = ChaosActionJournal::new(Instant::now());
+        let journal = ChaosRunTextLog::new(Instant::now());
         journal.note("first");
         let known = journal.len();
         journal.note("second");

@@ -7,4 +7,4 @@ pub mod journal;
 pub mod junit;
 pub mod report;
 pub mod run_files;
-pub mod stats;
+pub mod run_summary_counts;

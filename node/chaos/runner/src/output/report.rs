@@ -11,7 +11,7 @@ use crate::{
         verdict::judge,
     },
     lab::guest_definitions::LabGuestProtection,
-    output::{formatting::format_ms, journal::format_elapsed, stats::ChaosStats},
+    output::{formatting::format_ms, journal::format_elapsed, run_summary_counts::ChaosStats},
 };
 
 /// Shortest outage that is reported, in milliseconds. A migration takes less.
@@ -113,7 +113,7 @@ fn jobs(stats: &ChaosStats) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{fixtures::example_record, scenario::operator_job::OperatorJobKind};
+    use crate::{fixtures::example_record, scenario::operator_job::ChaosOperatorJobKind};
 
     #[test]
     fn a_fault_is_one_line() {
@@ -141,7 +141,7 @@ mod tests {
     fn a_summary_ends_with_the_verdict() {
         let mut stats = ChaosStats { labs: 1, ..ChaosStats::default() };
         stats.faults.insert("kill", [8, 0]);
-        stats.jobs.entry(OperatorJobKind::Migrate).or_default().insert(CliRunOutcome::Refused, 1);
+        stats.jobs.entry(ChaosOperatorJobKind::Migrate).or_default().insert(CliRunOutcome::Refused, 1);
         let text = summary(&example_record(), &stats);
         assert!(text.contains("kill                   8       0\n"), "{text}");
         assert!(text.contains("migrate                0       1       0       0\n"), "{text}");

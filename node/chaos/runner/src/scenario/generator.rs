@@ -11,7 +11,7 @@ use crate::{
     lab::guest_definitions::{GUESTS, LabGuestProtection},
     scenario::{
         fault::Fault,
-        operator_job::{OperatorJob, OperatorJobKind},
+        operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
     },
 };
 
@@ -40,9 +40,9 @@ pub struct PlannedFaultRound {
     /// Delay from the start of the round.
     pub after: Duration,
     /// An operator's jobs.
-    pub jobs: Vec<OperatorJob>,
+    pub jobs: Vec<ChaosScenarioOperatorJob>,
     /// A scenario's operator command, with the equivalent job.
-    pub command: Option<(OperatorJob, String)>,
+    pub command: Option<(ChaosScenarioOperatorJob, String)>,
 }
 
 /// An endless iterator of rounds.
@@ -112,13 +112,13 @@ impl<R: Rng> FaultRoundGenerator<R> {
         Duration::from_millis(self.random.gen_range(0..START_DELAY_MS_MAX))
     }
 
-    fn job(&mut self, kind: OperatorJobKind) -> OperatorJob {
+    fn job(&mut self, kind: ChaosOperatorJobKind) -> ChaosScenarioOperatorJob {
         let any = self.random.gen_range(0..self.vms);
         // Favour lockstep, where the most can go wrong.
         let in_lockstep = GUESTS.iter().position(|guest| guest.protection == LabGuestProtection::Lockstep);
         let guest =
-            in_lockstep.filter(|_| kind == OperatorJobKind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
-        OperatorJob { kind, guest, after: self.start_delay(), seed: self.random.r#gen() }
+            in_lockstep.filter(|_| kind == ChaosOperatorJobKind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
+        ChaosScenarioOperatorJob { kind, guest, after: self.start_delay(), seed: self.random.r#gen() }
     }
 }
 
@@ -129,8 +129,8 @@ impl<R: Rng> Iterator for FaultRoundGenerator<R> {
         self.rounds += 1;
         let (fault, after) = (self.fault(), self.start_delay());
         let count = self.random.gen_range(2..=3);
-        let kinds: Vec<OperatorJobKind> =
-            OperatorJobKind::ALL.choose_multiple(&mut self.random, count).copied().collect();
+        let kinds: Vec<ChaosOperatorJobKind> =
+            ChaosOperatorJobKind::ALL.choose_multiple(&mut self.random, count).copied().collect();
         let jobs = kinds.into_iter().map(|kind| self.job(kind)).collect();
         Some(PlannedFaultRound { number: self.rounds, text: fault.text(), fault, after, jobs, command: None })
     }
@@ -168,8 +168,9 @@ mod tests {
         let faults: BTreeSet<&str> = rounds.iter().map(|round| round.fault.kind()).collect();
         let of_log = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(FaultKind::name);
         assert_eq!(faults, of_log.chain(["freeze", "log-error", "log-full", "log-slow"]).collect());
-        let jobs: BTreeSet<OperatorJobKind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
-        assert_eq!(jobs.len(), OperatorJobKind::ALL.len());
+        let jobs: BTreeSet<ChaosOperatorJobKind> =
+            rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
+        assert_eq!(jobs.len(), ChaosOperatorJobKind::ALL.len());
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! Operator jobs. Pure: a job becomes commands based on the current cluster state.
 //!
-//! A job's second command undoes its first. [`crate::cluster::inventory::ClusterInventory::cleanup_commands`] cleans up whatever
+//! A job's second command undoes its first. [`crate::cluster_status::inventory::ClusterInventory::cleanup_commands`] cleans up whatever
 //! remains.
 
 use std::time::Duration;
 
 use crate::{
-    cluster::{
+    cluster_status::{
         cli_json::Volume,
         inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, to_args},
     },
@@ -20,7 +20,7 @@ const SIZE_BYTES_MAX: u64 = 256 << 20;
 
 /// The kinds of an operator's work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OperatorJobKind {
+pub enum ChaosOperatorJobKind {
     /// A VM migrates, one time in four while paused.
     Migrate,
     /// A snapshot is taken, and the oldest one deleted.
@@ -47,7 +47,7 @@ pub enum OperatorJobKind {
     Failover,
 }
 
-impl OperatorJobKind {
+impl ChaosOperatorJobKind {
     /// All of them.
     pub const ALL: [Self; 12] = [
         Self::Migrate,
@@ -86,9 +86,9 @@ impl OperatorJobKind {
 
 /// One job of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OperatorJob {
+pub struct ChaosScenarioOperatorJob {
     /// Its kind.
-    pub kind: OperatorJobKind,
+    pub kind: ChaosOperatorJobKind,
     /// For which guest, by its number from 0.
     pub guest: usize,
     /// Delay from the start of the round.
@@ -97,7 +97,7 @@ pub struct OperatorJob {
     pub seed: u64,
 }
 
-impl OperatorJob {
+impl ChaosScenarioOperatorJob {
     /// The node on which the commands run.
     #[must_use]
     pub fn via(&self, nodes: usize) -> usize {
@@ -119,48 +119,48 @@ impl OperatorJob {
         let home = vm.node.as_deref().unwrap_or_default();
         let nodes: Vec<&str> = inventory.nodes().iter().map(|node| node.name.as_str()).collect();
         match self.kind {
-            OperatorJobKind::Migrate => {
+            ChaosOperatorJobKind::Migrate => {
                 let others: Vec<&str> = nodes.iter().copied().filter(|node| *node != home).collect();
                 let Some(to) = self.choose(0, &others) else { return Vec::new() };
                 let mut migrate = to_args(&["vm", "migrate", name, "--to", to]);
                 migrate.extend((self.pick(1, 4) == 0).then(|| "--warm".to_owned()));
                 vec![migrate]
             }
-            OperatorJobKind::Snapshot => {
+            ChaosOperatorJobKind::Snapshot => {
                 let new = to_args(&["snapshot", "create", name, &format!("s{:08x}", self.seed >> 32)]);
                 let oldest = inventory.snapshots(guest).first().map(|it| it.name.clone());
                 let delete = oldest.map(|it| to_args(&["snapshot", "delete", name, &it, "--yes"]));
                 [Some(new), delete].into_iter().flatten().collect()
             }
-            OperatorJobKind::Attach => {
+            ChaosOperatorJobKind::Attach => {
                 let attach = to_args(&["volume", "attach", EXTRA_VOLUME, "--vm", name]);
                 vec![attach, to_args(&["volume", "detach", EXTRA_VOLUME])]
             }
-            OperatorJobKind::Nic => {
+            ChaosOperatorJobKind::Nic => {
                 let mac = format!("52:54:00:c4:a0:{:02x}", self.guest);
                 let nic = format!("br0,mac={mac}");
                 vec![to_args(&["vm", "nic", "add", name, &nic]), to_args(&["vm", "nic", "remove", name, &mac])]
             }
-            OperatorJobKind::Grow => {
+            ChaosOperatorJobKind::Grow => {
                 let size = volume.size_bytes + GROWTH_BYTES;
                 let kib = format!("{}K", size / 1024);
                 let grow = (size <= SIZE_BYTES_MAX).then(|| to_args(&["volume", "grow", &volume.name, "--size", &kib]));
                 grow.into_iter().collect()
             }
-            OperatorJobKind::MoveVolume => self.move_command(volume, home, &nodes).into_iter().collect(),
-            OperatorJobKind::AddReplica => {
+            ChaosOperatorJobKind::MoveVolume => self.move_command(volume, home, &nodes).into_iter().collect(),
+            ChaosOperatorJobKind::AddReplica => {
                 let free: Vec<&str> = nodes.into_iter().filter(|node| !has_replica(volume, node)).collect();
                 let place = self.choose(0, &free).map(|node| format!("{node}:{}", POOLS[self.pick(1, POOLS.len())]));
                 place.iter().map(|place| to_args(&["volume", "replica", "add", &volume.name, place])).collect()
             }
-            OperatorJobKind::RemoveReplica => {
+            ChaosOperatorJobKind::RemoveReplica => {
                 // Keep one remote replica.
                 let remote = volume.replicas.iter().filter(|it| it.node != home).map(|it| it.place.as_str());
                 let remote: Vec<&str> = remote.collect();
                 let place = self.choose(0, &remote).filter(|_| remote.len() > 1);
                 place.iter().map(|place| to_args(&["volume", "replica", "remove", &volume.name, place])).collect()
             }
-            OperatorJobKind::Protect => {
+            ChaosOperatorJobKind::Protect => {
                 let is_protected = guest.protection != LabGuestProtection::None;
                 let interim = if is_protected { LabGuestProtection::None } else { LabGuestProtection::Restart };
                 [interim, guest.protection]
@@ -168,16 +168,16 @@ impl OperatorJob {
                     .map(|kind| to_args(&["vm", "protect", name, kind.as_str()]))
                     .collect()
             }
-            OperatorJobKind::Drain => {
+            ChaosOperatorJobKind::Drain => {
                 let Some(node) = self.choose(0, &nodes) else { return Vec::new() };
                 vec![to_args(&["node", "drain", node, "--deadline", "90s"]), to_args(&["node", "undrain", node])]
             }
-            OperatorJobKind::Restart => {
+            ChaosOperatorJobKind::Restart => {
                 let mut restart = to_args(&["vm", "restart", name]);
                 restart.extend((self.pick(0, 2) == 0).then(|| "--force".to_owned()));
                 vec![restart]
             }
-            OperatorJobKind::Failover => vec![to_args(&["vm", "failover", name])],
+            ChaosOperatorJobKind::Failover => vec![to_args(&["vm", "failover", name])],
         }
     }
 
@@ -214,25 +214,32 @@ mod tests {
     use super::*;
     use crate::fixtures::healthy_cluster;
 
-    fn lines(kind: OperatorJobKind, guest: usize, seed: u64) -> Vec<String> {
-        let job = OperatorJob { kind, guest, after: Duration::ZERO, seed };
+    fn lines(kind: ChaosOperatorJobKind, guest: usize, seed: u64) -> Vec<String> {
+        let job = ChaosScenarioOperatorJob { kind, guest, after: Duration::ZERO, seed };
         job.commands(&healthy_cluster()).iter().map(|words| words.join(" ")).collect()
     }
 
     #[test]
     fn job_commands_name_existing_objects() {
         // c-restart1 is on n2, and has replicas there and on n3.
-        assert_eq!(lines(OperatorJobKind::Migrate, 1, 0x0100), ["vm migrate c-restart1 --to n3"]);
-        assert_eq!(lines(OperatorJobKind::AddReplica, 1, 0), ["volume replica add c-restart1-disk n1:fast"]);
-        assert_eq!(lines(OperatorJobKind::Grow, 1, 0), ["volume grow c-restart1-disk --size 69632K"]);
-        assert_eq!(lines(OperatorJobKind::Protect, 3, 0), ["vm protect c-none1 restart", "vm protect c-none1 none"]);
-        assert_eq!(lines(OperatorJobKind::RemoveReplica, 1, 0), Vec::<String>::new(), "it is the only one elsewhere");
+        assert_eq!(lines(ChaosOperatorJobKind::Migrate, 1, 0x0100), ["vm migrate c-restart1 --to n3"]);
+        assert_eq!(lines(ChaosOperatorJobKind::AddReplica, 1, 0), ["volume replica add c-restart1-disk n1:fast"]);
+        assert_eq!(lines(ChaosOperatorJobKind::Grow, 1, 0), ["volume grow c-restart1-disk --size 69632K"]);
+        assert_eq!(
+            lines(ChaosOperatorJobKind::Protect, 3, 0),
+            ["vm protect c-none1 restart", "vm protect c-none1 none"]
+        );
+        assert_eq!(
+            lines(ChaosOperatorJobKind::RemoveReplica, 1, 0),
+            Vec::<String>::new(),
+            "it is the only one elsewhere"
+        );
     }
 
     #[test]
     fn local_replica_stays_on_its_node() {
         for seed in (0..0x0100_0000).step_by(9_973) {
-            let line = lines(OperatorJobKind::MoveVolume, 1, seed).concat();
+            let line = lines(ChaosOperatorJobKind::MoveVolume, 1, seed).concat();
             let (from, to) = line.split_once(" --to ").expect("a volume has replicas");
             assert!(!from.ends_with("--from n2:fast") || to == "n2:spare", "{line}");
         }

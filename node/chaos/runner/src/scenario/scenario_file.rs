@@ -7,7 +7,7 @@
 mod canary;
 mod parse;
 mod probe_address;
-mod randomizer;
+mod random_defaults;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -21,7 +21,7 @@ use pollux_state::chaos::FaultKind;
 pub use canary::{CanaryAddress, CanaryVmSpec};
 pub use parse::ScenarioParseError;
 pub use probe_address::{ProbeAddress, ProbeUrl};
-pub use randomizer::FaultRandomizer;
+pub use random_defaults::FaultRandomizer;
 pub use target::FaultTarget;
 pub use value_error::ScenarioValueError;
 

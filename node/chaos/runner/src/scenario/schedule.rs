@@ -3,7 +3,7 @@
 use rand::rngs::StdRng;
 
 use crate::{
-    cluster::inventory::ClusterInventory,
+    cluster_status::inventory::ClusterInventory,
     judge::record::{FaultRoundRecord, WatchedVmRecord},
     scenario::{
         generator::{FaultRoundGenerator, PlannedFaultRound},

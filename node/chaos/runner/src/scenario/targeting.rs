@@ -6,12 +6,12 @@ use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    cluster::inventory::ClusterInventory,
-    lab::guest_definitions::{GUESTS, LabGuest, LabGuestProtection},
+    cluster_status::inventory::ClusterInventory,
+    lab::guest_definitions::{GUESTS, LabGuestProtection, LabVmDefinition},
     scenario::{
         fault::Fault,
         generator::PlannedFaultRound,
-        operator_job::{OperatorJob, OperatorJobKind},
+        operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
         scenario_file::{FaultTarget, ScenarioFaultEntry},
         victims::{FaultTargetError, FaultVictim, VictimResolver},
     },
@@ -25,20 +25,20 @@ const KILL_PRIMARY_EVERY: u32 = 4;
 const KILL_DURATION: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
 /// Commands that a scenario may have an operator carry out, by their first words.
-const COMMANDS: [(&str, OperatorJobKind); 13] = [
-    ("vm migrate", OperatorJobKind::Migrate),
-    ("vm restart", OperatorJobKind::Restart),
-    ("vm protect", OperatorJobKind::Protect),
-    ("vm nic add", OperatorJobKind::Nic),
-    ("vm nic remove", OperatorJobKind::Nic),
-    ("snapshot create", OperatorJobKind::Snapshot),
-    ("volume attach", OperatorJobKind::Attach),
-    ("volume detach", OperatorJobKind::Attach),
-    ("volume grow", OperatorJobKind::Grow),
-    ("volume move", OperatorJobKind::MoveVolume),
-    ("volume replica add", OperatorJobKind::AddReplica),
-    ("volume replica remove", OperatorJobKind::RemoveReplica),
-    ("node drain", OperatorJobKind::Drain),
+const COMMANDS: [(&str, ChaosOperatorJobKind); 13] = [
+    ("vm migrate", ChaosOperatorJobKind::Migrate),
+    ("vm restart", ChaosOperatorJobKind::Restart),
+    ("vm protect", ChaosOperatorJobKind::Protect),
+    ("vm nic add", ChaosOperatorJobKind::Nic),
+    ("vm nic remove", ChaosOperatorJobKind::Nic),
+    ("snapshot create", ChaosOperatorJobKind::Snapshot),
+    ("volume attach", ChaosOperatorJobKind::Attach),
+    ("volume detach", ChaosOperatorJobKind::Attach),
+    ("volume grow", ChaosOperatorJobKind::Grow),
+    ("volume move", ChaosOperatorJobKind::MoveVolume),
+    ("volume replica add", ChaosOperatorJobKind::AddReplica),
+    ("volume replica remove", ChaosOperatorJobKind::RemoveReplica),
+    ("node drain", ChaosOperatorJobKind::Drain),
 ];
 
 /// Resolves the fully specified entry `number` (from 1) to a fault in this cluster.
@@ -75,7 +75,7 @@ pub fn fault(number: u32, entry: &ScenarioFaultEntry, inventory: &ClusterInvento
 /// force that. In a large lab every other fault targets a node that runs a guest, each guest in turn.
 #[must_use]
 pub fn retarget(round: PlannedFaultRound, inventory: &ClusterInventory) -> PlannedFaultRound {
-    let home = |guest: &LabGuest| inventory.vm(guest).and_then(|vm| number(vm.node.as_deref()?).ok());
+    let home = |guest: &LabVmDefinition| inventory.vm(guest).and_then(|vm| number(vm.node.as_deref()?).ok());
     let fault = if round.number % KILL_PRIMARY_EVERY == KILL_PRIMARY_EVERY - 1 {
         let in_lockstep = GUESTS.iter().find(|guest| guest.protection == LabGuestProtection::Lockstep);
         in_lockstep
@@ -97,7 +97,7 @@ pub fn retarget(round: PlannedFaultRound, inventory: &ClusterInventory) -> Plann
 ///
 /// # Errors
 /// The command is not allowed in a scenario. The error lists those that are.
-pub fn kind_of(command: &str) -> Result<OperatorJobKind, FaultTargetError> {
+pub fn kind_of(command: &str) -> Result<ChaosOperatorJobKind, FaultTargetError> {
     let words = command.split_whitespace().collect::<Vec<_>>().join(" ");
     let known = COMMANDS.into_iter().find(|(known, _)| words.starts_with(&format!("{known} ")));
     known.map(|(_, kind)| kind).ok_or_else(|| FaultTargetError::UnknownCommand {
@@ -111,13 +111,13 @@ pub fn kind_of(command: &str) -> Result<OperatorJobKind, FaultTargetError> {
 ///
 /// # Errors
 /// The command is not allowed in a scenario, or names a VM that the lab lacks.
-pub fn job(command: &str, inventory: &ClusterInventory, via: u8) -> Result<OperatorJob, FaultTargetError> {
+pub fn job(command: &str, inventory: &ClusterInventory, via: u8) -> Result<ChaosScenarioOperatorJob, FaultTargetError> {
     let kind = kind_of(command)?;
     let is_named = |name: &str| command.split_whitespace().any(|word| word == name);
     let guest = inventory.guests.iter().position(|guest| is_named(guest.name) || is_named(&guest.volume()));
-    let guest = if kind == OperatorJobKind::Drain { Some(0) } else { guest };
+    let guest = if kind == ChaosOperatorJobKind::Drain { Some(0) } else { guest };
     let guest = guest.ok_or_else(|| unknown_vm(inventory))?;
-    Ok(OperatorJob { kind, guest, after: Duration::ZERO, seed: OperatorJob::seed_for(via) })
+    Ok(ChaosScenarioOperatorJob { kind, guest, after: Duration::ZERO, seed: ChaosScenarioOperatorJob::seed_for(via) })
 }
 
 fn node(victim: &FaultVictim) -> Result<u8, FaultTargetError> {
@@ -200,8 +200,8 @@ mod tests {
     #[test]
     fn operator_command_maps_to_job_kind() {
         let job = |command: &str| job(command, &healthy_cluster(), 1).map(|job| (job.kind, job.guest, job.via(3)));
-        assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((OperatorJobKind::Migrate, 1, 1)));
-        assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((OperatorJobKind::Grow, 0, 1)));
+        assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((ChaosOperatorJobKind::Migrate, 1, 1)));
+        assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((ChaosOperatorJobKind::Grow, 0, 1)));
         assert!(error_text(job("vm delete c-lockstep")).contains("vm migrate, vm restart"));
         assert!(error_text(job("vm migrate web --to n3")).contains("it has c-lockstep"));
     }

@@ -3,7 +3,7 @@
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    cluster::cli_json::{ClusterStatusJson, Node, Vm},
+    cluster_status::cli_json::{ClusterStatusJson, Node, Vm},
     scenario::scenario_file::FaultTarget,
 };
 
@@ -134,7 +134,7 @@ impl FaultVictim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::cli_json::secondary_on;
+    use crate::cluster_status::cli_json::secondary_on;
 
     fn resolve(target: &str, number: u32) -> Result<String, FaultTargetError> {
         let node =

@@ -6,7 +6,7 @@ use pollux_link::{RecvStream, SendStream, VerifiedPeer};
 use pollux_replication::ConsoleLog;
 use pollux_state::{UnixMs, id::Generation, vm::HotpluggableDevice};
 use pollux_vm::{
-    GuestPreservationStatus, VmActivity, VmEvent,
+    GuestPreservationStatus, VmEvent, VmRoleActivityKind,
     events_and_effects::MigrationProgress,
     migration_messages::{ControlStreamHeader, PageStreamHeader},
 };
@@ -30,7 +30,7 @@ pub(crate) enum VmActorMessage {
     /// The worker has destroyed the machine.
     GuestGone,
     /// A stream from a migration source.
-    IncomingStream(IncomingStream),
+    IncomingStream(IncomingReplicationStream),
     /// A user asks for a failover to the secondary: orderly, or, if `hard`, by killing the guest's process.
     FailOver { hard: bool, reply: oneshot::Sender<Result<(), VmRequestError>> },
     /// A user asks for a comparison of the secondary's copy.
@@ -40,7 +40,7 @@ pub(crate) enum VmActorMessage {
 }
 
 /// A stream opened by a migration source or a lockstep primary.
-pub(crate) enum IncomingStream {
+pub(crate) enum IncomingReplicationStream {
     /// The control stream.
     Control { peer: VerifiedPeer, header: ControlStreamHeader, send: SendStream, recv: RecvStream },
     /// One of the page streams.
@@ -51,7 +51,7 @@ pub(crate) enum IncomingStream {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmActorStatus {
     /// The current activity.
-    pub activity: VmActivity,
+    pub activity: VmRoleActivityKind,
     /// The generation whose frames may leave this node now.
     pub gate: Option<Generation>,
     /// Progress of keeping the guest for the next incarnation.

@@ -1,7 +1,7 @@
 //! Hotplug in lockstep (safety rule 27): the owner has the secondary replace its standby.
 
 use pollux_state::{feature_level::LOCKSTEP_HOTPLUG_SINCE, vm::HotpluggableDevice};
-use pollux_vm::migration_messages::StandbyDevices;
+use pollux_vm::migration_messages::MigrationStandbyDevices;
 use tokio::sync::oneshot;
 
 use super::VmActor;
@@ -17,8 +17,10 @@ impl VmActor {
         let view = self.core.view();
         let protects = view.vm.as_ref().is_some_and(|seen| seen.protecting_pair().is_some());
         let is_supported = self.applied.borrow().state.level >= LOCKSTEP_HOTPLUG_SINCE;
-        let rebuilt =
-            self.primary.as_ref().map(|primary| primary.rebuild_standby(StandbyDevices { index: view.index, without }));
+        let rebuilt = self
+            .primary
+            .as_ref()
+            .map(|primary| primary.rebuild_standby(MigrationStandbyDevices { index: view.index, without }));
         self.shared.spawn(async move {
             let rebuilt = match rebuilt {
                 // A pair that starts now builds its standby from the committed state.
@@ -32,7 +34,7 @@ impl VmActor {
     }
 
     /// Secondary: replaces the standby.
-    pub(super) async fn rebuild_standby(&mut self, devices: StandbyDevices) {
+    pub(super) async fn rebuild_standby(&mut self, devices: MigrationStandbyDevices) {
         let generation = self.core.view().vm.as_ref().map(|seen| seen.generation).unwrap_or_default();
         self.launch_with(GuestInitialState::SameMemory, generation, devices).await;
     }

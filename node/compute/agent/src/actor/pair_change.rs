@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pollux_replication::{
-    ExpectedSourceSession, LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairGuestCopy,
+    ExpectedSourceSession, LockstepPrimary, PairChangePauseRequest, PairSuccessorSession, PreviousPairGuestCopy,
     ReplicationSink,
 };
 use pollux_state::id::{Generation, NodeId, OpId, Owner};
@@ -25,7 +25,7 @@ impl VmActor {
             let reason = "the connection to the secondary was lost".into();
             return self.fail_later(VmEvent::SuccessorLost { op, reason });
         };
-        primary.pause_at_epoch(PairChangeRequest { op, owner, secondary, successor: self.successor.clone() });
+        primary.pause_at_epoch(PairChangePauseRequest { op, owner, secondary, successor: self.successor.clone() });
     }
 
     pub(super) fn cancel_regroup(&mut self) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_state::{
-    Command, Outcome, Proposal, VmCommand, feature_level::FAILOVERS_SINCE, id::OpId, limits::CONFIRMATION_AGE_MS,
+    ApplyOutcome, Command, Proposal, VmCommand, feature_level::FAILOVERS_SINCE, id::OpId, limits::CONFIRMATION_AGE_MS,
 };
 use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedState, VmTimeouts};
 use tokio::time::{Instant, timeout};
@@ -49,7 +49,7 @@ impl VmActor {
                 failpoints::at(Failpoint::TakeOver).await;
             }
             let applied = log.propose_until_decided(proposal.clone()).await;
-            if let Outcome::Refused(why) = &applied.outcome {
+            if let ApplyOutcome::Refused(why) = &applied.outcome {
                 tracing::info!(command = ?proposal.command, %why, "proposal rejected");
             }
             let answer = VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome };

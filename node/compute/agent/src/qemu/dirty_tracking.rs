@@ -3,7 +3,7 @@
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::{DirtyTrackingHandles, DirtyTrackingUnavailable};
 use pollux_replication::{
-    GuestOperationError, GuestResult,
+    GuestResult, ReplicatedGuestError,
     dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
 };
 
@@ -18,7 +18,7 @@ pub(super) struct SharedDirtyTracker {
 
 enum DirtyTrackerState {
     /// Tracking is impossible, for this reason.
-    Refused(GuestOperationError),
+    Refused(ReplicatedGuestError),
     /// Tracking was not needed yet.
     Unused(DirtyTrackingHandles),
     /// In use since the first outgoing migration. It stays attached, because its descriptor cannot be obtained again;
@@ -33,7 +33,7 @@ impl SharedDirtyTracker {
         video: Option<VideoMemoryCopy>,
     ) -> Self {
         let tracker = tracking
-            .map_err(GuestOperationError::new)
+            .map_err(ReplicatedGuestError::new)
             .map_or_else(DirtyTrackerState::Refused, DirtyTrackerState::Unused);
         Self { tracker, readers: DirtyPageReaders::default(), video }
     }
@@ -54,7 +54,7 @@ impl SharedDirtyTracker {
 
     /// Begins to track. `false`: that has begun before, or is impossible.
     pub(super) fn attach(&mut self, memory: &GuestMemory) -> GuestResult<bool> {
-        let failed = DirtyTrackerState::Refused(GuestOperationError::new("dirty page tracking could not be started"));
+        let failed = DirtyTrackerState::Refused(ReplicatedGuestError::new("dirty page tracking could not be started"));
         match std::mem::replace(&mut self.tracker, failed) {
             DirtyTrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
@@ -83,7 +83,7 @@ impl SharedDirtyTracker {
             DirtyTrackerState::Attached(tracker) => tracker,
             DirtyTrackerState::Refused(why) => return Err(why.clone()),
             DirtyTrackerState::Unused(_) => {
-                return Err(GuestOperationError::new("dirty page tracking has not started"));
+                return Err(ReplicatedGuestError::new("dirty page tracking has not started"));
             }
         };
         let mut found = PageSet::empty(pages);

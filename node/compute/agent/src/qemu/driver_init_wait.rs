@@ -14,9 +14,9 @@ pub(super) const DEVICE_INIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The devices that were initializing at the last check, each with when that was first seen.
 #[derive(Debug, Default)]
-pub(super) struct DeviceInitTracker(BTreeMap<String, Instant>);
+pub(super) struct GuestDriverInitTracker(BTreeMap<String, Instant>);
 
-impl DeviceInitTracker {
+impl GuestDriverInitTracker {
     /// A driver is setting up these devices now. Returns one that is worth waiting for.
     pub(super) fn pending_device(&mut self, devices: Vec<String>, now: Instant) -> Option<&str> {
         self.0.retain(|device, _| devices.contains(device));
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn wait_for_driver_times_out() {
-        let (mut tracker, began) = (DeviceInitTracker::default(), Instant::now());
+        let (mut tracker, began) = (GuestDriverInitTracker::default(), Instant::now());
         let mut poll = |ms: u64, devices: &[&str]| {
             let devices = devices.iter().map(|device| (*device).to_owned()).collect();
             tracker.pending_device(devices, began + Duration::from_millis(ms)).map(str::to_owned)

@@ -15,8 +15,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::join_all;
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_disk::BLOCK_BYTES;
-use pollux_qemu::{CdromNbdSocket, DiskNbdSocket, FirmwareFd};
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_qemu::{CdromNbdSocket, DiskNbdSocket, UefiFlashDevices};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
     vm::{AttachedDisk, DiskRole},
@@ -39,7 +39,7 @@ use super::{
     firmware::UefiImages,
     tpm::TpmVolume,
 };
-use secondary_replicas::{SecondaryReplicas, VolumeReplicas};
+use secondary_replicas::{LockstepSecondaryReplicas, VolumeReplicas};
 use server::{DriveServer, FINISH_TIMEOUT, FirmwareOrTpmVolumeError, socket_pair};
 
 /// Timeout for growing a volume's replicas.
@@ -85,7 +85,7 @@ struct GuestDrivesState {
     /// True if this machine has handed the volumes over and not taken them back.
     handed_over: bool,
     /// The secondary, if the guest is in lockstep.
-    paired: Option<SecondaryReplicas>,
+    paired: Option<LockstepSecondaryReplicas>,
     /// The secondary of the next pair, and the replicas that its copy names.
     next_replicas: Option<(NodeId, VolumeReplicas)>,
     /// Number of changes that were covered by the last flush.
@@ -172,9 +172,9 @@ impl GuestDrives {
                 }
                 DiskRole::Firmware => {
                     let secure = request.spec.secure_boot;
-                    let uefi = uefi.get(secure).map_err(GuestOperationError::new)?;
+                    let uefi = uefi.get(secure).map_err(ReplicatedGuestError::new)?;
                     let code = uefi.code().map_err(error_context("its firmware"))?;
-                    theirs.firmware = Some(FirmwareFd { code, variables: socket, secure });
+                    theirs.firmware = Some(UefiFlashDevices { code, variables: socket, secure });
                     let (ready_tx, ready) = oneshot::channel();
                     variables = Some((disk.volume, ready));
                     drives.tasks.spawn(server.serve_firmware(drive, uefi.variables(), secure, standby, ready_tx));
@@ -237,7 +237,7 @@ impl GuestDrives {
         ready: oneshot::Receiver<Result<T, FirmwareOrTpmVolumeError>>,
     ) -> GuestResult<T> {
         let ready = ready.await.unwrap_or(Err(FirmwareOrTpmVolumeError::Stopped));
-        ready.map_err(|why| GuestOperationError(format!("{}: {why}", self.name_of(volume))))
+        ready.map_err(|why| ReplicatedGuestError(format!("{}: {why}", self.name_of(volume))))
     }
 
     /// Waits until the guest's TPM fails, and returns the reason.
@@ -257,7 +257,7 @@ impl GuestDrives {
     }
 
     fn disks(&self) -> GuestResult<&Arc<dyn VolumeProvider>> {
-        self.disks.as_ref().ok_or_else(|| GuestOperationError::new("this node has no volumes"))
+        self.disks.as_ref().ok_or_else(|| ReplicatedGuestError::new("this node has no volumes"))
     }
 
     fn state(&self) -> MutexGuard<'_, GuestDrivesState> {
@@ -278,7 +278,7 @@ impl GuestDrives {
         let mut under = self.open_generation.lock().await;
         let handed_over = self.state().handed_over;
         if !handed_over && let Some(why) = self.unusable_reason() {
-            return Err(GuestOperationError(why));
+            return Err(ReplicatedGuestError(why));
         }
         // A guest that was not handed over has stayed here: only its pair has changed, and not the right to write.
         let stayed = !handed_over && under.is_some() && self.all().iter().all(AttachedDrive::is_usable);
@@ -288,7 +288,7 @@ impl GuestDrives {
                 let volumes = self.open_volumes();
                 let taken = join_all(volumes.iter().map(VolumeHandle::take_back)).await;
                 if !taken.into_iter().all(|taken| taken) {
-                    return Err(GuestOperationError::new("a disk is no longer open"));
+                    return Err(ReplicatedGuestError::new("a disk is no longer open"));
                 }
                 self.state().mark_taken_back();
             }
@@ -351,7 +351,7 @@ impl GuestDrives {
     ) -> GuestResult<VolumeHandle> {
         let (opened, handle) = self.disks()?.open(self.vm, generation, attached.volume, handover).await?;
         if !attached.drive.insert(opened).await {
-            return Err(GuestOperationError(format!("{}: QEMU has disconnected from it", attached.volume)));
+            return Err(ReplicatedGuestError(format!("{}: QEMU has disconnected from it", attached.volume)));
         }
         Ok(handle)
     }
@@ -366,7 +366,7 @@ impl GuestDrives {
     ) -> GuestResult<Option<OwnedFd>> {
         let _under = self.open_generation.lock().await;
         if self.state().handed_over {
-            return Err(GuestOperationError::new("it is migrating"));
+            return Err(ReplicatedGuestError::new("it is migrating"));
         }
         if self.all().iter().any(|attached| attached.volume == disk.volume) {
             return Ok(None);
@@ -419,10 +419,10 @@ impl GuestDrives {
         if size <= drive.size() {
             return Ok(None);
         }
-        let handle = used.ok_or_else(|| GuestOperationError(format!("{} is not in use now", self.name_of(volume))))?;
+        let handle = used.ok_or_else(|| ReplicatedGuestError(format!("{} is not in use now", self.name_of(volume))))?;
         if !handle.grow(size.next_multiple_of(u64::from(BLOCK_BYTES)), GROW_TIMEOUT).await {
             let name = self.name_of(volume);
-            return Err(GuestOperationError(format!("not every replica of {name} has grown in time")));
+            return Err(ReplicatedGuestError(format!("not every replica of {name} has grown in time")));
         }
         drive.grow(size);
         Ok(slot.map(|slot| (slot, size)))
@@ -433,7 +433,7 @@ impl GuestDrives {
     pub(super) async fn reconnect(&self, at: usize) -> GuestResult<OwnedFd> {
         let reconnect =
             self.all().into_iter().find(|attached| attached.slot == Some(at)).map(|attached| attached.reconnect);
-        let reconnect = reconnect.ok_or_else(|| GuestOperationError::new("there is no such disk"))?;
+        let reconnect = reconnect.ok_or_else(|| ReplicatedGuestError::new("there is no such disk"))?;
         let (ours, theirs) = socket_pair()?;
         reconnect.send(ours).await.map_err(error_context("a disk's socket"))?;
         Ok(theirs)
@@ -522,7 +522,7 @@ impl GuestDrives {
                 handovers.into_iter().collect::<Option<Vec<_>>>().map(|all| all.into_iter().flatten().collect())
             }
         };
-        let handovers = handovers.ok_or_else(|| GuestOperationError::new("a disk is no longer open"))?;
+        let handovers = handovers.ok_or_else(|| ReplicatedGuestError::new("a disk is no longer open"))?;
         self.state().handovers = Some(handovers.clone());
         // If they were never in use here, this owner wrote nothing either.
         Ok(if used.is_empty() { advance_handovers(handovers, |_, then| then.next()) } else { handovers })
@@ -653,8 +653,8 @@ fn advance_handovers(
     handovers
 }
 
-pub(super) fn truncated_state() -> GuestOperationError {
-    GuestOperationError::new("the device state is truncated")
+pub(super) fn truncated_state() -> ReplicatedGuestError {
+    ReplicatedGuestError::new("the device state is truncated")
 }
 
 /// QEMU's ends of a machine's drives.
@@ -662,7 +662,7 @@ pub(super) fn truncated_state() -> GuestOperationError {
 pub(super) struct DriveSockets {
     pub(super) disks: Vec<DiskNbdSocket>,
     pub(super) cdroms: Vec<CdromNbdSocket>,
-    pub(super) firmware: Option<FirmwareFd>,
+    pub(super) firmware: Option<UefiFlashDevices>,
     pub(super) tpm: Option<TpmVolume>,
 }
 
@@ -674,8 +674,8 @@ mod tests {
     use pollux_disk::{IoEngineKind, Pool};
     use pollux_state::id::{Incarnation, Owner, ReplicaId};
     use pollux_volume::{
-        ConnectedReplica, InSyncSet, InSyncSetChange, OpenedReplicaSession, ReplicaClaim, ReplicaConnector,
-        ReplicaPath, ReplicaRegistry, Volume, VolumeStartParams,
+        ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim,
+        ReplicaConnector, ReplicaRegistry, Volume, VolumeStartParams,
     };
     use pollux_wire::rpc_error_codes::BoxError;
     use tokio::sync::watch;
@@ -695,7 +695,7 @@ mod tests {
 
     struct TestConnector {
         registry: ReplicaRegistry,
-        path: ReplicaPath,
+        path: LocalReplicaOpenParams,
     }
 
     impl ReplicaConnector for TestConnector {
@@ -757,7 +757,7 @@ mod tests {
                 limits: Default::default(),
             };
             let started = Volume::start(plan, self.to.clone(), self.set.subscribe()).await;
-            started.map_err(GuestOperationError::new)
+            started.map_err(ReplicatedGuestError::new)
         }
     }
 
@@ -765,7 +765,7 @@ mod tests {
     fn one_disk() -> (GuestDrives, Arc<TestNode>, (tempfile::TempDir, OwnedFd)) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let path = ReplicaPath { pool, name: "v".into(), engine: IoEngineKind::Threads, rewind: None };
+        let path = LocalReplicaOpenParams { pool, name: "v".into(), engine: IoEngineKind::Threads, rewind: None };
         path.create(SIZE).unwrap();
         let to = Arc::new(TestConnector { registry: ReplicaRegistry::new("a boot".into()), path });
         let set = InSyncSet { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), retiring: [].into() };

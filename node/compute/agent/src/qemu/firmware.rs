@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pollux_qemu::{UefiError, UefiFirmware};
+use pollux_qemu::{InstalledUefiFirmware, UefiError};
 use pollux_wire::rpc_error_codes::error_chain;
 
 /// A UEFI firmware is missing or unusable.
@@ -15,21 +15,22 @@ pub struct FirmwareError {
 
 /// Each firmware, or the reason why there is none.
 pub(super) struct UefiImages {
-    plain: Result<UefiFirmware, FirmwareError>,
-    secure: Result<UefiFirmware, FirmwareError>,
+    plain: Result<InstalledUefiFirmware, FirmwareError>,
+    secure: Result<InstalledUefiFirmware, FirmwareError>,
 }
 
 impl UefiImages {
     /// Reads those in a directory.
     pub(super) fn read(directory: &Path) -> Self {
         Self {
-            plain: UefiFirmware::read(directory).map_err(|source| FirmwareError { kind: "UEFI firmware", source }),
-            secure: UefiFirmware::read_secure(directory)
+            plain: InstalledUefiFirmware::read(directory)
+                .map_err(|source| FirmwareError { kind: "UEFI firmware", source }),
+            secure: InstalledUefiFirmware::read_secure(directory)
                 .map_err(|source| FirmwareError { kind: "UEFI firmware with Secure Boot", source }),
         }
     }
 
-    pub(super) fn get(&self, secure_boot: bool) -> Result<&UefiFirmware, &FirmwareError> {
+    pub(super) fn get(&self, secure_boot: bool) -> Result<&InstalledUefiFirmware, &FirmwareError> {
         if secure_boot { &self.secure } else { &self.plain }.as_ref()
     }
 }

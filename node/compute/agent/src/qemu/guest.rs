@@ -19,12 +19,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nix::{time::ClockId, unistd::Pid};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
-use pollux_cgroup::{Cgroup, CpuBoost};
+use pollux_cgroup::{CpuBoost, VmCgroup};
 use pollux_memory::GuestMemory;
 use pollux_net::NicPortHandle;
 use pollux_qemu::{GuestAgent, QemuMachine, QemuMachineStatus, QmpError, VcpuStats, VncConnection};
 use pollux_replication::{
-    EpochHistory, EpochStats, GuestOperationError, GuestResult, MemoryVerifyProgress, ReplicableGuest,
+    EpochHistory, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
     dirty_page_readers::FormerPairDirtyPages,
 };
 use pollux_state::{
@@ -45,12 +45,12 @@ use super::{
     },
     GuestLaunchRequest, QemuMachineFactory, blocking, destroy_cgroup,
     dirty_tracking::SharedDirtyTracker,
-    driver_init_wait::DeviceInitTracker,
+    driver_init_wait::GuestDriverInitTracker,
     drives::GuestDrives,
     error_context,
     guest_agent_monitor::GuestAgentMonitor,
     nics::{GuestNics, NicPort},
-    pause_resume::GuestPauseControl,
+    pause_resume::GuestPauseResumeState,
     trial_state_load::DeviceStateTrialLoader,
     video_memory_copy::{self, VideoMemoryCopy},
     zero_memory,
@@ -78,18 +78,18 @@ pub(super) struct QemuGuest {
     factory: Arc<QemuMachineFactory>,
     machine: QemuMachine,
     memory: Arc<GuestMemory>,
-    cgroup: Option<Arc<Cgroup>>,
+    cgroup: Option<Arc<VmCgroup>>,
     /// CPU priority for a machine that is to resume a guest, until it has: its clients are waiting, unlike those of
     /// other guests.
     boost: SyncMutex<Option<CpuBoost>>,
     pub(super) nics: GuestNics,
     drives: GuestDrives,
     tracker: Arc<Mutex<SharedDirtyTracker>>,
-    pub(super) run: GuestPauseControl,
+    pub(super) run: GuestPauseResumeState,
     /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
     lockstep: SyncMutex<GuestLockstepState>,
     /// Devices that a driver is setting up.
-    setups: SyncMutex<DeviceInitTracker>,
+    setups: SyncMutex<GuestDriverInitTracker>,
     /// The guest agent, and its answers.
     agent: GuestAgentMonitor,
     trial: DeviceStateTrialLoader,
@@ -131,7 +131,7 @@ impl QemuGuest {
         request: &GuestLaunchRequest,
         (mut machine, agent): (QemuMachine, Option<GuestAgent>),
         memory: Arc<GuestMemory>,
-        cgroup: Option<Arc<Cgroup>>,
+        cgroup: Option<Arc<VmCgroup>>,
         ports: Vec<NicPort>,
         drives: GuestDrives,
     ) -> Arc<Self> {
@@ -143,7 +143,7 @@ impl QemuGuest {
         if let Some(Err(error)) = &boost {
             tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority");
         }
-        let run = GuestPauseControl::default();
+        let run = GuestPauseResumeState::default();
         let agent = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
         Arc::new(Self {
             vm: request.vm,
@@ -240,7 +240,7 @@ impl QemuGuest {
     }
 
     /// Ends a machine that did not resume its guest. `before`: the totals of its output until then.
-    async fn abort_resume(&self, why: GuestOperationError, before: (u64, u64, u64)) -> GuestResumeError {
+    async fn abort_resume(&self, why: ReplicatedGuestError, before: (u64, u64, u64)) -> GuestResumeError {
         self.shut_down().await;
         // Its end is reported here.
         self.stopped.cancel();
@@ -263,7 +263,7 @@ impl QemuGuest {
     }
 
     /// The guest was not resumed, and will not send anything.
-    async fn stay_paused(&self, why: GuestOperationError) -> GuestResumeError {
+    async fn stay_paused(&self, why: ReplicatedGuestError) -> GuestResumeError {
         self.nics.close().await;
         GuestResumeError::StillPaused(why)
     }
@@ -292,7 +292,7 @@ impl Guest for QemuGuest {
             && let Ok(QemuMachineStatus::Failed(status)) = self.machine.status().await
         {
             let why = format!("this host cannot execute the guest (QEMU: {status})");
-            return Err(self.abort_resume(GuestOperationError(why), before).await);
+            return Err(self.abort_resume(ReplicatedGuestError(why), before).await);
         }
         match result {
             Ok(paused_for) => {
@@ -394,7 +394,7 @@ impl Guest for QemuGuest {
         let state = self.drives.receive(state)?;
         self.before_loading().await;
         let state = if self.has_screen { video_memory_copy::append_to_state(state, &self.memory) } else { state };
-        self.machine.load_state(state).await.map_err(GuestOperationError::with_causes)?;
+        self.machine.load_state(state).await.map_err(ReplicatedGuestError::with_causes)?;
         if let Some(video) = self.machine.video() {
             self.tracker.lock().await.set_video(VideoMemoryCopy::new(video.clone(), self.memory.clone()));
         }
@@ -403,7 +403,7 @@ impl Guest for QemuGuest {
 
     async fn keep(&self, generation: Generation) -> GuestResult<()> {
         let kept =
-            self.factory.kept_guests.get().ok_or_else(|| GuestOperationError::new("this node keeps no guests"))?;
+            self.factory.kept_guests.get().ok_or_else(|| ReplicatedGuestError::new("this node keeps no guests"))?;
         self.factory.discard_retained_memory(self.vm);
         self.drives.prepare_keep();
         let saved = self.saved.lock().clone();
@@ -439,7 +439,7 @@ impl Guest for QemuGuest {
                 self.factory.take_retained_memory(&request);
                 self.factory.launch(request, self.memory.clone(), None).await
             }
-            pages => Err(GuestOperationError(format!("{pages} pages of its memory changed after its last epoch"))),
+            pages => Err(ReplicatedGuestError(format!("{pages} pages of its memory changed after its last epoch"))),
         }
     }
 
@@ -483,7 +483,7 @@ impl Guest for QemuGuest {
             let saved = self.machine.checkpoint().await;
             self.unpause().await?;
             halted = began.elapsed();
-            saved.map_err(GuestOperationError::with_causes)?;
+            saved.map_err(ReplicatedGuestError::with_causes)?;
         }
         Ok(halted)
     }
@@ -576,7 +576,7 @@ impl Guest for QemuGuest {
 
     async fn screen(&self) -> GuestResult<VncConnection> {
         if !self.has_screen {
-            return Err(GuestOperationError::new("it has no screen"));
+            return Err(ReplicatedGuestError::new("it has no screen"));
         }
         self.machine.screen().await.map_err(error_context("its screen"))
     }

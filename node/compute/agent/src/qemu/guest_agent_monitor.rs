@@ -200,7 +200,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nothing_is_written_to_a_guest_that_is_halted() {
-        let run = super::super::pause_resume::GuestPauseControl::default();
+        let run = super::super::pause_resume::GuestPauseResumeState::default();
         let (agent, qemu_end) = GuestAgent::channel().unwrap();
         let (agent, qemu_end) = (agent.with_halt_lock(run.halt_lock()), std::os::unix::net::UnixStream::from(qemu_end));
         qemu_end.set_nonblocking(true).unwrap();

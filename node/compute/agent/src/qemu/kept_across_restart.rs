@@ -16,9 +16,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_cgroup::{MemoryHolderCommand, NodeCgroups};
+use pollux_cgroup::{MemoryHolderCommand, VmCgroupTree};
 use pollux_memory::GuestMemory;
-use pollux_replication::{ConsoleLog, GuestOperationError, GuestResult};
+use pollux_replication::{ConsoleLog, GuestResult, ReplicatedGuestError};
 use pollux_state::id::{Generation, VmId, VolumeId};
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub(super) struct GuestsKeptAcrossRestart(Arc<KeptGuestsInner>);
 struct KeptGuestsInner {
     dir: PathBuf,
     boot: String,
-    cgroups: NodeCgroups,
+    cgroups: VmCgroupTree,
     holder: MemoryHolderCommand,
 }
 
@@ -64,7 +64,7 @@ impl GuestsKeptAcrossRestart {
     pub(super) fn open(
         dir: PathBuf,
         boot: String,
-        cgroups: NodeCgroups,
+        cgroups: VmCgroupTree,
         holder: MemoryHolderCommand,
     ) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
@@ -108,7 +108,7 @@ impl GuestsKeptAcrossRestart {
         written: impl Fn(VolumeId) -> Option<Generation>,
     ) -> GuestResult<()> {
         let (info, state) = self.read(vm)?;
-        let stale = || GuestOperationError::new("it has stopped, or resumed elsewhere");
+        let stale = || ReplicatedGuestError::new("it has stopped, or resumed elsewhere");
         let generation = resume_generation(vm, info.generation).ok_or_else(stale)?;
         let memory = self.0.cgroups.open_held(&vm.to_string());
         memory.map_err(error_context("its memory, which is kept for a limited time"))?;
@@ -173,7 +173,7 @@ impl GuestsKeptAcrossRestart {
             cbor_record::decode(head, EncodedSizeLimit::State)
                 .map_err(error_context("the state saved by the previous daemon"))?;
         if boot != self.0.boot {
-            return Err(GuestOperationError::new("the host has rebooted since the guest was kept"));
+            return Err(ReplicatedGuestError::new("the host has rebooted since the guest was kept"));
         }
         Ok((KeptGuestInfo { generation, log: ConsoleLog { start, bytes }, held, since }, packed.slice_ref(state)))
     }

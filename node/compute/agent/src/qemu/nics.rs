@@ -8,7 +8,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_net::{
-    FrameCounters, KernelNicFence, NicPortConfig, NicPortHandle, NicPortTask, PortGateOpenError, QemuTapWire,
+    FrameCounters, KernelNicFence, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, PortGateOpenError,
     SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
 };
 use pollux_qemu::NicTapFd;
@@ -38,12 +38,12 @@ pub(super) struct GuestNics {
     ports: RwLock<Vec<NicPort>>,
     /// Changes only while `ports` is locked for reading.
     /// Lock order: `ports`, then this.
-    settings: SyncMutex<AppliedNicSettings>,
+    settings: SyncMutex<NicSettingsForHotplug>,
 }
 
 /// The settings applied to all NICs so far, to replay on a hotplugged one.
 #[derive(Clone, Copy, Default)]
-struct AppliedNicSettings {
+struct NicSettingsForHotplug {
     /// The generation, and the time for which a renewal of the fence lasts, if they have changed.
     advanced: Option<(Generation, Duration)>,
     /// The number of the secondary for which frames are held, and the current epoch.
@@ -240,7 +240,7 @@ impl GuestNics {
     /// Adds a NIC with a closed gate. From now on it is closed and held along with the others.
     pub(super) async fn add(&self, (mac, port): NicPort) {
         let mut ports = self.ports.write().await;
-        let AppliedNicSettings { advanced, held } = *self.settings.lock();
+        let NicSettingsForHotplug { advanced, held } = *self.settings.lock();
         if let Some((_, time)) = advanced {
             port.reset_fence(fence_time(time));
         }
@@ -308,9 +308,12 @@ fn fence_time(time: Duration) -> Duration {
 }
 
 /// Creates QEMU's side of a NIC, and its wire.
-pub(super) async fn create_nic((nic, slot): (&Nic, usize), offloads: bool) -> GuestResult<(QemuTapWire, NicTapFd)> {
+pub(super) async fn create_nic(
+    (nic, slot): (&Nic, usize),
+    offloads: bool,
+) -> GuestResult<(NicPortQemuEndpoint, NicTapFd)> {
     let mtu = nic.advertised_mtu().map(u16::try_from).transpose().map_err(error_context("a NIC's MTU"))?;
-    let (wire, tap) = QemuTapWire::open(offloads).await.map_err(error_context("a NIC"))?;
+    let (wire, tap) = NicPortQemuEndpoint::open(offloads).await.map_err(error_context("a NIC"))?;
     Ok((wire, NicTapFd { slot, mac: nic.mac.to_string(), tap, mtu }))
 }
 

@@ -26,7 +26,7 @@ type ContResult = Result<Option<Duration>, QmpError>;
 /// A guest's run state. Lock order: `resume_lock`, `halt_lock`, then `state` or the locks of the guest's drives, NICs
 /// and machine. `state` is never held across an await.
 #[derive(Default)]
-pub(super) struct GuestPauseControl {
+pub(super) struct GuestPauseResumeState {
     state: SyncMutex<GuestPauseControlState>,
     /// Locked while the guest is being resumed.
     resume_lock: Mutex<()>,
@@ -45,7 +45,7 @@ struct GuestPauseControlState {
     clock: GuestClockDrift,
 }
 
-impl GuestPauseControl {
+impl GuestPauseResumeState {
     /// True if the guest may run, and does, except for brief halts.
     pub(super) fn may_run(&self) -> bool {
         self.state.lock().may_run
@@ -155,7 +155,7 @@ mod tests {
 
     #[tokio::test]
     async fn guest_resumes_after_halt_unless_pausing() {
-        let (run, conts) = (GuestPauseControl::default(), AtomicU64::new(0));
+        let (run, conts) = (GuestPauseResumeState::default(), AtomicU64::new(0));
         let cont = || async {
             conts.fetch_add(1, Ordering::Relaxed);
             Ok::<_, QmpError>(None)
@@ -181,7 +181,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_whose_gate_closes_while_it_is_resumed_may_not_run() {
-        let (run, stopped) = (GuestPauseControl::default(), CancellationToken::new());
+        let (run, stopped) = (GuestPauseResumeState::default(), CancellationToken::new());
         for forbidden in [true, false] {
             let guard = run.begin_resume().await;
             if forbidden {

@@ -15,9 +15,9 @@ use std::{
 };
 
 use parking_lot::Mutex as SyncMutex;
-use pollux_cgroup::{NodeCgroups, RetainedMemoryHolder};
+use pollux_cgroup::{RetainedMemoryHolder, VmCgroupTree};
 use pollux_memory::{GuestMemory, PageSet};
-use pollux_replication::{GuestOperationError, GuestResult, RetainedMemoryInfo};
+use pollux_replication::{GuestResult, ReplicatedGuestError, RetainedMemoryInfo};
 use pollux_state::id::{OpId, VmId};
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use rustix::fs::MemfdFlags;
@@ -37,7 +37,7 @@ const PREFIX: &str = "remnant-vm-";
 pub(super) struct RetainedMemoryStore(Arc<RetainedMemoryStoreInner>);
 
 struct RetainedMemoryStoreInner {
-    groups: NodeCgroups,
+    groups: VmCgroupTree,
     tasks: TaskTracker,
     entries: SyncMutex<HashMap<VmId, RetainedMemoryEntry>>,
     /// Each with the metadata file it keeps open. Held while one is started or stopped.
@@ -55,7 +55,7 @@ struct RetainedMemoryEntry {
 
 /// The stored form of [`RetainedMemoryInfo::trace`]. An empty or truncated file means unknown.
 #[derive(Serialize, Deserialize)]
-struct StoredDirtyPageTrace {
+struct RetainedMemoryTraceFile {
     pair: OpId,
     written: Vec<Range<u64>>,
 }
@@ -64,12 +64,12 @@ impl RetainedMemoryEntry {
     fn read(&self) -> Option<(OpId, PageSet)> {
         let mut bytes = vec![0; usize::try_from(self.metadata.metadata().ok()?.len()).ok()?];
         self.metadata.read_exact_at(&mut bytes, 0).ok()?;
-        let StoredDirtyPageTrace { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
+        let RetainedMemoryTraceFile { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
         let mut pages = PageSet::empty(self.memory.pages());
         pages.insert_runs(written).then_some((pair, pages))
     }
 
-    fn write(&self, metadata: Option<StoredDirtyPageTrace>) -> io::Result<()> {
+    fn write(&self, metadata: Option<RetainedMemoryTraceFile>) -> io::Result<()> {
         self.metadata.set_len(0)?;
         let Some(metadata) = metadata else { return Ok(()) };
         let bytes = cbor_record::encode(&metadata, EncodedSizeLimit::State).map_err(io::Error::other)?;
@@ -84,7 +84,7 @@ impl RetainedMemoryEntry {
 
 impl RetainedMemoryStore {
     /// Takes over those of an earlier daemon. Blocks.
-    pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
+    pub(super) fn open(groups: VmCgroupTree, tasks: TaskTracker) -> Self {
         let inner =
             RetainedMemoryStoreInner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() };
         let store = Self(Arc::new(inner));
@@ -105,7 +105,7 @@ impl RetainedMemoryStore {
 
     /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::trace`]; without pages, none were written.
     pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
-        let metadata = of.map(|(pair, pages)| StoredDirtyPageTrace {
+        let metadata = of.map(|(pair, pages)| RetainedMemoryTraceFile {
             pair,
             written: pages.into_iter().flat_map(PageSet::runs).collect(),
         });
@@ -207,7 +207,7 @@ impl RetainedMemoryStore {
             let (memory, file) = files.map_err(error_context("its files"))?;
             let watcher = self.0.groups.watch(&format!("{PREFIX}{}", vm.0), memory, file.into(), RETENTION);
             watchers.insert(vm, (metadata, watcher.map_err(error_context("its process"))?));
-            Ok::<_, GuestOperationError>(())
+            Ok::<_, ReplicatedGuestError>(())
         };
         if let Err(error) = { watched }() {
             tracing::warn!(%vm, %error, "its memory would not outlive this daemon");
@@ -216,7 +216,7 @@ impl RetainedMemoryStore {
 }
 
 /// The memory that an earlier daemon's watcher holds under this name.
-fn adopt(groups: &NodeCgroups, name: &str) -> GuestResult<RetainedMemoryEntry> {
+fn adopt(groups: &VmCgroupTree, name: &str) -> GuestResult<RetainedMemoryEntry> {
     let (memory, metadata) = groups.open_watched(name).map_err(error_context("its files"))?;
     let bytes = memory.metadata().map_err(error_context("its memory"))?.len();
     let memory = GuestMemory::from_fd(name, bytes, OwnedFd::from(memory)).map_err(error_context("its memory"))?;
@@ -240,7 +240,7 @@ mod tests {
 
     #[tokio::test]
     async fn retained_memory_outlives_daemon_until_unwanted() {
-        let Ok(groups) = NodeCgroups::open(&format!("pollux-test-remnants-{}", std::process::id())) else { return };
+        let Ok(groups) = VmCgroupTree::open(&format!("pollux-test-remnants-{}", std::process::id())) else { return };
         let (tasks, memory) = (TaskTracker::new(), Arc::new(GuestMemory::create("web", BYTES).unwrap()));
         memory.write_page(5, &[9; PAGE_BYTES]);
         let mut written = PageSet::empty(memory.pages());

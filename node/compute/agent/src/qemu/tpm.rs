@@ -3,9 +3,9 @@
 use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use pollux_cgroup::Cgroup;
-use pollux_qemu::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_cgroup::VmCgroup;
+use pollux_qemu::{SWTPM, SwtpmProcess, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_volume::TpmSaver;
 use pollux_wire::{id::VmId, rpc_error_codes::error_chain};
 use tokio::sync::{Mutex, watch};
@@ -45,7 +45,7 @@ impl QemuGuestLauncher {
         let Some(binary) = find_swtpm() else { return Ok(()) };
         let identity = self.factory.users.for_vm(VmId(0));
         let launch = TpmLaunch { name: "self-test".into(), binary, state: Bytes::new(), identity, cgroup: None };
-        Tpm::start(&self.factory.spawner, launch).await?.0.self_test().await
+        SwtpmProcess::start(&self.factory.spawner, launch).await?.0.self_test().await
     }
 }
 
@@ -55,17 +55,17 @@ impl QemuMachineFactory {
         &self,
         request: &GuestLaunchRequest,
         volume: TpmVolume,
-        group: Option<&Cgroup>,
+        group: Option<&VmCgroup>,
     ) -> GuestResult<OwnedFd> {
         let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
             name: request.spec.name.clone(),
-            binary: swtpm_path().map_err(GuestOperationError::new)?,
+            binary: swtpm_path().map_err(ReplicatedGuestError::new)?,
             state,
             identity: self.users.for_vm(request.vm),
-            cgroup: group.map(Cgroup::procs),
+            cgroup: group.map(VmCgroup::procs),
         };
-        let (tpm, socket) = Tpm::start(&self.spawner, launch).await.map_err(error_context("its TPM"))?;
+        let (tpm, socket) = SwtpmProcess::start(&self.spawner, launch).await.map_err(error_context("its TPM"))?;
         let keep = move |state, from| {
             let saver = saver.clone();
             async move {

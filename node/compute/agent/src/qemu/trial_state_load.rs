@@ -7,10 +7,10 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
-use pollux_cgroup::Cgroup;
+use pollux_cgroup::VmCgroup;
 use pollux_memory::GuestMemory;
 use pollux_qemu::{DeviceStateLayout, QemuLaunchPurpose};
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use tokio::sync::mpsc;
 
 use super::{
@@ -37,19 +37,19 @@ impl DeviceStateTrialLoader {
     /// Loads `state` with a copy of `memory`, which nobody may write meanwhile. Once begun it cleans up after itself,
     /// even if nobody waits for the answer.
     pub(super) async fn load(&self, memory: Arc<GuestMemory>, state: Bytes) -> GuestResult<()> {
-        let layout = DeviceStateLayout::parse(&state).map_err(GuestOperationError::new)?;
+        let layout = DeviceStateLayout::parse(&state).map_err(ReplicatedGuestError::new)?;
         let (factory, request) = (self.factory.clone(), self.request.clone());
         let loading = self.factory.tasks.spawn(async move { factory.trial_load(&request, &memory, state).await });
-        loading.await.unwrap_or_else(|error| Err(GuestOperationError::new(error)))?;
+        loading.await.unwrap_or_else(|error| Err(ReplicatedGuestError::new(error)))?;
         *self.loaded.lock() = Some(layout);
         Ok(())
     }
 
     /// Checks that a state has the same layout as the last one that loaded, if any did.
     pub(super) fn check(&self, state: &[u8]) -> GuestResult<()> {
-        let now = DeviceStateLayout::parse(state).map_err(GuestOperationError::new)?;
+        let now = DeviceStateLayout::parse(state).map_err(ReplicatedGuestError::new)?;
         let loaded = self.loaded.lock();
-        loaded.as_ref().map_or(Ok(()), |loaded| loaded.check_compatible(&now)).map_err(GuestOperationError::new)
+        loaded.as_ref().map_or(Ok(()), |loaded| loaded.check_compatible(&now)).map_err(ReplicatedGuestError::new)
     }
 }
 
@@ -67,7 +67,7 @@ impl QemuMachineFactory {
         &self,
         request: &GuestLaunchRequest,
         memory: &GuestMemory,
-        group: Option<&Cgroup>,
+        group: Option<&VmCgroup>,
         state: Bytes,
     ) -> GuestResult<()> {
         let (mut nics, mut wires) = (Vec::new(), Vec::new());
@@ -80,7 +80,7 @@ impl QemuMachineFactory {
         let (drives, sockets) = GuestDrives::create(request, self.disks.get().cloned(), &self.uefi).await?;
         let loaded = match self.start(request, memory, QemuLaunchPurpose::Trial, nics, sockets, group).await {
             Ok((machine, _agent)) => {
-                let loaded = machine.load_state(state).await.map_err(GuestOperationError::with_causes);
+                let loaded = machine.load_state(state).await.map_err(ReplicatedGuestError::with_causes);
                 machine.kill();
                 machine.child().exited().await;
                 loaded

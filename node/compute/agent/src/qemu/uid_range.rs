@@ -30,9 +30,9 @@ impl QemuUidRange {
 
     /// The user for `qemu-img`: the last one, which VMs reach last.
     #[must_use]
-    pub fn for_image_tool(self) -> Option<pollux_image::SandboxUser> {
+    pub fn for_image_tool(self) -> Option<pollux_image::QemuImgSandboxUser> {
         let number = self.first + (self.count - 1);
-        rustix::process::geteuid().is_root().then_some(pollux_image::SandboxUser { uid: number, gid: number })
+        rustix::process::geteuid().is_root().then_some(pollux_image::QemuImgSandboxUser { uid: number, gid: number })
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// The hold for one secondary.
 #[derive(Debug)]
-pub(crate) struct LockstepOutputHold {
+pub(crate) struct LockstepConsoleOutputHold {
     number: u64,
     /// The last epoch that has ended, from 1, and the position of its end.
     sealed: (u64, u64),
@@ -10,7 +10,7 @@ pub(crate) struct LockstepOutputHold {
     visible_end: u64,
 }
 
-impl LockstepOutputHold {
+impl LockstepConsoleOutputHold {
     /// Holds back the output from the position `visible_end` on, for the `number`th secondary.
     pub(crate) fn new(number: u64, visible_end: u64) -> Self {
         Self { number, sealed: (0, visible_end), visible_end }

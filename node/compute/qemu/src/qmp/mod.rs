@@ -87,7 +87,7 @@ struct PartlySentQmpCommand {
 
 /// The sending side. Locked before the table of outstanding commands.
 #[derive(Debug)]
-struct QmpSendState {
+struct QmpSendHalf {
     outbox: QmpOutbox,
     last_id: u64,
     ahead: Option<PartlySentQmpCommand>,
@@ -98,7 +98,7 @@ struct QmpSendState {
 pub struct QmpClient {
     shared: Arc<QmpShared>,
     /// Lock order: this, `QmpShared::waiting`, `closed`.
-    sending: Mutex<QmpSendState>,
+    sending: Mutex<QmpSendHalf>,
     closed: watch::Receiver<Option<String>>,
 }
 
@@ -151,7 +151,7 @@ impl QmpClient {
         // A command is sent in two parts at most, and one more may be ahead.
         let outbox = QmpOutbox::start(socket, 2 * (OUTSTANDING_MAX + 1), closed_why.clone(), tasks);
         let qmp =
-            Self { shared, sending: Mutex::new(QmpSendState { outbox, last_id: 0, ahead: None }), closed: closed_why };
+            Self { shared, sending: Mutex::new(QmpSendHalf { outbox, last_id: 0, ahead: None }), closed: closed_why };
         match tokio::time::timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(closed(GREETING.to_owned(), &qmp.closed)),
@@ -223,7 +223,7 @@ impl QmpClient {
     }
 
     /// Has QEMU refuse the command that was sent ahead, if there is one.
-    fn withdraw(&self, sending: &mut QmpSendState) {
+    fn withdraw(&self, sending: &mut QmpSendHalf) {
         let Some(PartlySentQmpCommand { id, command, .. }) = sending.ahead.take() else { return };
         self.register_waiter(id, QmpReplyWaiter { command, reply: None });
         // If the connection has ended, the next command finds that out.
@@ -279,7 +279,7 @@ impl QmpClient {
     }
 }
 
-impl QmpSendState {
+impl QmpSendHalf {
     fn has_ahead(&self, command: &str, arguments: &Value) -> bool {
         self.ahead.as_ref().is_some_and(|ahead| ahead.command == command && ahead.arguments == *arguments)
     }

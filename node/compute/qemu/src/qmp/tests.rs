@@ -9,11 +9,11 @@ const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(10);
 
 /// The other end: reads commands, says whatever a test wants.
-struct FakeQemu {
+struct FakeQmpServer {
     lines: BufReader<tokio::net::UnixStream>,
 }
 
-impl FakeQemu {
+impl FakeQmpServer {
     async fn send(&mut self, text: &str) {
         // A client that hung up is a test's expectation, not a failure.
         let _ = self.lines.get_mut().write_all(text.as_bytes()).await;
@@ -33,9 +33,9 @@ impl FakeQemu {
 }
 
 /// A negotiated client and its counterpart.
-async fn pair() -> (QmpClient, FakeQemu, TaskTracker) {
+async fn pair() -> (QmpClient, FakeQmpServer, TaskTracker) {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    let mut fake = FakeQemu { lines: BufReader::new(fd_passing::into_async(theirs).unwrap()) };
+    let mut fake = FakeQmpServer { lines: BufReader::new(fd_passing::into_async(theirs).unwrap()) };
     let tasks = TaskTracker::new();
     let greet = async {
         fake.send("{\"QMP\": {\"version\": {}, \"capabilities\": [\"oob\"]}}\r\n").await;

@@ -8,14 +8,14 @@ use std::{
 };
 
 use pollux_memory::{DirtyTracker, GuestMemory};
-use pollux_net::{OFFLOAD_BYTES, QemuTapWire};
+use pollux_net::{NicPortQemuEndpoint, OFFLOAD_BYTES};
 use pollux_qemu::{
-    Accelerator, BootSource, DirtyTrackingHandles, DirtyTrackingMode, MachineConfig, NicTapFd, QemuLaunchPurpose,
-    QemuMachine, QemuMachineEvent, QemuProcessUser, QemuSpawner, VirtioOptions,
+    Accelerator, BootSource, DirtyTrackingHandles, DirtyTrackingRequirement, MachineConfig, NicTapFd,
+    QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuProcessUser, QemuSpawner, VirtioOptions,
 };
 
-pub use BootFormat::{Kernel, Sector};
 pub use QemuLaunchPurpose::{Fresh, Incoming, Trial};
+pub use TestGuestFileFormat::{Kernel, Sector};
 
 pub const MIB: u64 = 1 << 20;
 pub const MEMORY_BYTES: u64 = 32 * MIB;
@@ -57,7 +57,7 @@ pub fn qemu() -> PathBuf {
 
 /// The kind of file that holds the guest.
 #[derive(Clone, Copy, PartialEq)]
-pub enum BootFormat {
+pub enum TestGuestFileFormat {
     /// The first sector of a disk.
     Sector,
     /// A Linux kernel, of which the boot loader starts the real-mode part: the way real guests boot.
@@ -80,7 +80,7 @@ impl QemuFixture {
     }
 
     /// The configuration for running the guest on `memory`.
-    pub fn config(&self, memory: &GuestMemory, format: BootFormat, role: QemuLaunchPurpose) -> MachineConfig {
+    pub fn config(&self, memory: &GuestMemory, format: TestGuestFileFormat, role: QemuLaunchPurpose) -> MachineConfig {
         MachineConfig {
             name: "castor".to_owned(),
             binary: qemu(),
@@ -106,7 +106,7 @@ impl QemuFixture {
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,
-            tracking: DirtyTrackingMode::Required,
+            tracking: DirtyTrackingRequirement::Required,
         }
     }
 
@@ -119,11 +119,16 @@ impl QemuFixture {
             cpu: "max,-arch-capabilities".to_owned(),
             // Not the unprivileged user, who may not open the device here.
             identity: None,
-            ..self.config(memory, BootFormat::Sector, role)
+            ..self.config(memory, TestGuestFileFormat::Sector, role)
         }
     }
 
-    pub async fn start(&self, memory: &GuestMemory, format: BootFormat, role: QemuLaunchPurpose) -> QemuMachine {
+    pub async fn start(
+        &self,
+        memory: &GuestMemory,
+        format: TestGuestFileFormat,
+        role: QemuLaunchPurpose,
+    ) -> QemuMachine {
         self.launch(self.config(memory, format, role)).await
     }
 
@@ -145,7 +150,7 @@ pub fn memory() -> GuestMemory {
     GuestMemory::create("pollux-test", MEMORY_BYTES).unwrap()
 }
 
-impl BootFormat {
+impl TestGuestFileFormat {
     fn boot(self, directory: &Path) -> BootSource {
         match self {
             Self::Sector => sector(&directory.join("sector"), &PROGRAM),
@@ -264,13 +269,13 @@ pub fn exists(pid: i32) -> bool {
 }
 
 /// A NIC and the other end of its wire.
-pub async fn nic(number: u8, offloads: bool) -> (NicTapFd, QemuTapWire) {
-    let (wire, tap) = QemuTapWire::open(offloads).await.unwrap();
+pub async fn nic(number: u8, offloads: bool) -> (NicTapFd, NicPortQemuEndpoint) {
+    let (wire, tap) = NicPortQemuEndpoint::open(offloads).await.unwrap();
     let slot = usize::from(number) - 1;
     (NicTapFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
 }
 
 /// The next frame on a wire, if one comes within this time.
-pub async fn frame(wire: &mut QemuTapWire, within: Duration) -> Option<Vec<u8>> {
+pub async fn frame(wire: &mut NicPortQemuEndpoint, within: Duration) -> Option<Vec<u8>> {
     Some(tokio::time::timeout(within, wire.recv()).await.ok()?.unwrap()[OFFLOAD_BYTES..].to_vec())
 }

@@ -49,7 +49,7 @@ impl PairSuccessorSession {
         };
         let copied = tokio::select! {
             biased;
-            copied = session.unless_lost(session.copy(super::resync::ResyncVerification::Upfront)) => copied,
+            copied = session.unless_lost(session.copy(super::resync::RetainedPageCheckTiming::Upfront)) => copied,
             never = reporting => never,
         };
         match copied {

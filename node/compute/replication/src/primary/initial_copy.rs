@@ -21,7 +21,7 @@ use super::{
     epoch::BUFFER_PAGES_MAX,
     initial_copy_throttle::InitialCopyGuestThrottle,
     page_buffer::DirtyPageCopyBuffer,
-    resync::{ResyncMissingPages, ResyncVerification},
+    resync::{ResyncMissingPages, RetainedPageCheckTiming},
 };
 use crate::{
     ReplicationError, Result, control_stream::send_message, dirty_page_readers::DirtyPageReader,
@@ -74,7 +74,7 @@ struct TrialLoadCheckpoint {
 impl PrimarySession {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
-    pub(super) async fn copy(self: &Arc<Self>, verify: ResyncVerification) -> Result<LockstepInitialCopy> {
+    pub(super) async fn copy(self: &Arc<Self>, verify: RetainedPageCheckTiming) -> Result<LockstepInitialCopy> {
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.

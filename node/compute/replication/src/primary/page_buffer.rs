@@ -4,7 +4,7 @@ use pollux_memory::PageSet;
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    GuestOperationError, GuestResult, PagedMemory,
+    GuestResult, PagedMemory, ReplicatedGuestError,
     delta_cache::{PageDeltaCache, PageEncoding},
 };
 
@@ -58,10 +58,10 @@ impl PagedMemory for DirtyPageCopyBuffer {
     }
 
     fn write(&self, _: u64, _: &[u8]) -> GuestResult<()> {
-        Err(GuestOperationError::new("the page buffer is read-only"))
+        Err(ReplicatedGuestError::new("the page buffer is read-only"))
     }
 
     fn zero(&self, _: std::ops::Range<u64>) -> GuestResult<()> {
-        Err(GuestOperationError::new("the page buffer is read-only"))
+        Err(ReplicatedGuestError::new("the page buffer is read-only"))
     }
 }

@@ -48,7 +48,7 @@ const ATTEMPTS_MAX: u32 = 2_000;
 
 /// A request to keep the guest paused for a new pair.
 #[derive(Clone)]
-pub struct PairChangeRequest {
+pub struct PairChangePauseRequest {
     /// The succession.
     pub op: OpId,
     /// The owner of the new pair.
@@ -73,7 +73,7 @@ pub struct PreviousPairFinalEpoch {
 pub(super) struct PairChangeState {
     /// It copies to a successor, not to the secondary.
     pub(super) to_successor: bool,
-    requested: watch::Sender<Option<PairChangeRequest>>,
+    requested: watch::Sender<Option<PairChangePauseRequest>>,
     /// Epochs that could not be the final one.
     attempts: AtomicU32,
     paused_guest: Mutex<Option<PausedGuest>>,
@@ -112,7 +112,7 @@ impl PairChangeState {
 
 impl LockstepPrimary {
     /// Keeps the guest paused at the end of the next epoch. Reports `PausedAtEpoch` or `SuccessorLost`.
-    pub fn pause_at_epoch(&self, request: PairChangeRequest) {
+    pub fn pause_at_epoch(&self, request: PairChangePauseRequest) {
         self.session.pair_change.attempts.store(0, Ordering::Relaxed);
         self.session.pair_change.requested.send_replace(Some(request));
     }
@@ -142,7 +142,7 @@ impl LockstepPrimary {
 
 impl PrimarySession {
     /// Waits for a pair change request and a passed trial load. The secondary's standby does not change from then on.
-    pub(super) async fn wait_for_pair_change(&self) -> (PairChangeRequest, MutexGuard<'_, ()>) {
+    pub(super) async fn wait_for_pair_change(&self) -> (PairChangePauseRequest, MutexGuard<'_, ()>) {
         let mut requested = self.pair_change.requested.subscribe();
         loop {
             self.wait_for_trial().await;
@@ -159,7 +159,7 @@ impl PrimarySession {
     /// Runs an epoch and, if possible, keeps the guest paused until the log has decided.
     pub(super) async fn final_epoch(
         self: &Arc<Self>,
-        request: PairChangeRequest,
+        request: PairChangePauseRequest,
         epoch: u64,
         delta: &mut SecondaryBacklog,
     ) -> Result<()> {
@@ -175,7 +175,7 @@ impl PrimarySession {
         };
         let (op, mut requested) = (request.op, self.pair_change.requested.subscribe());
         let is_another =
-            |requested: &Option<PairChangeRequest>| requested.as_ref().is_none_or(|requested| requested.op != op);
+            |requested: &Option<PairChangePauseRequest>| requested.as_ref().is_none_or(|requested| requested.op != op);
         match handed {
             Some(Ok(paused)) => {
                 *self.pair_change.paused_guest.lock() = Some(paused);
@@ -210,7 +210,7 @@ impl PrimarySession {
     /// `paused_at`.
     async fn distribute_state(
         self: &Arc<Self>,
-        PairChangeRequest { owner, secondary, successor, .. }: &PairChangeRequest,
+        PairChangePauseRequest { owner, secondary, successor, .. }: &PairChangePauseRequest,
         epoch: u64,
         state: &Bytes,
         paused_at: Instant,

@@ -45,7 +45,7 @@ pub(super) struct RetainedMemoryOffer {
 
 /// When retained pages outside any trace are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResyncVerification {
+pub(super) enum RetainedPageCheckTiming {
     /// Before the copy counts: the VM has a secondary meanwhile.
     Upfront,
     /// Mostly during epochs, because the VM is unprotected until they start.
@@ -96,7 +96,7 @@ impl PrimarySession {
     pub(super) async fn missing_pages(
         &self,
         reader: &DirtyPageReader,
-        verify: ResyncVerification,
+        verify: RetainedPageCheckTiming,
     ) -> Result<ResyncMissingPages> {
         let offer = self.retained.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
         let Some((offered_pair, mut pages)) = offer else {
@@ -126,7 +126,7 @@ impl PrimarySession {
                 );
             }
         }
-        if !is_traced || verify == ResyncVerification::Upfront {
+        if !is_traced || verify == RetainedPageCheckTiming::Upfront {
             pages.union_with(&self.compare_digests(&mut slices).await?);
         }
         let is_unproven = slices.peek().is_some();

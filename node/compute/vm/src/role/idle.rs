@@ -11,7 +11,7 @@ use pollux_state::{
 
 use crate::{
     Effects, Millis, VmCore, VmEffect,
-    replicated_state_view::VmRecord,
+    replicated_state_view::VmRecordForActor,
     role::{
         MigrationTargetRole, RoleTransition, SecondaryRole, StartingRole, VmRole, lockstep_primary,
         migration_target::TARGET_EXITING,
@@ -124,7 +124,7 @@ impl IdleRole {
     }
 
     /// An earlier incarnation owns the VM. Its guest was kept, continues elsewhere, or died with it.
-    fn after_restart(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+    fn after_restart(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         if core.keeping {
             // The next incarnation handles it.
             return;
@@ -162,7 +162,7 @@ impl IdleRole {
         &mut self,
         core: &mut VmCore,
         fx: &mut Effects,
-        record: &VmRecord,
+        record: &VmRecordForActor,
         pair: &LockstepPair,
     ) -> Option<VmRole> {
         let Some(owner) = record.phase.owner().filter(|_| !pair.protects) else {
@@ -195,7 +195,7 @@ impl IdleRole {
     fn become_successor(
         core: &mut VmCore,
         fx: &mut Effects,
-        record: &VmRecord,
+        record: &VmRecordForActor,
         successor: PairReplacementNode,
     ) -> Option<VmRole> {
         let (op, generation) = (successor.op, record.generation);
@@ -211,7 +211,7 @@ impl IdleRole {
     }
 
     /// Handles an unfinished takeover. Returns `false` if normal handling applies.
-    fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> bool {
+    fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> bool {
         let Some(taken) = record.takeover else { return false };
         let me = core.me;
         if record.phase.owner().is_none_or(|owner| owner.node != me.node) {
@@ -248,7 +248,7 @@ impl IdleRole {
     }
 
     /// True while VMs of higher priority start first, for a limited time: whatever blocks them must not block this one.
-    fn should_yield(&mut self, core: &VmCore, record: &VmRecord) -> bool {
+    fn should_yield(&mut self, core: &VmCore, record: &VmRecordForActor) -> bool {
         record.yields_to_priority
             && core.now < *self.yielding_since.get_or_insert(core.now) + core.limits.priority_wait_ms
     }
@@ -268,7 +268,13 @@ impl IdleRole {
         self.takeover_deadline(core) + core.limits.take_over_ms
     }
 
-    fn become_target(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, from: Owner) -> Option<VmRole> {
+    fn become_target(
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecordForActor,
+        op: OpId,
+        from: Owner,
+    ) -> Option<VmRole> {
         if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
             core.abort_migration(fx, op, record.generation, reason);
             return None;
@@ -279,7 +285,7 @@ impl IdleRole {
     }
 
     /// The earliest time for the next start. Always from the newest record: a user's start ends the delay.
-    fn not_before(&self, core: &VmCore, record: &VmRecord) -> Millis {
+    fn not_before(&self, core: &VmCore, record: &VmRecordForActor) -> Millis {
         self.since + backoff_ms(core, record.failed_starts)
     }
 
@@ -322,21 +328,21 @@ fn backoff_ms(core: &VmCore, failures: u32) -> u64 {
     }
 }
 
-fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
     core.propose(fx, VmCommand::Claim { vm, expect, incarnation });
 }
 
-fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
     core.propose(fx, VmCommand::Continue { vm, expect, incarnation });
 }
 
-fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, cause: VmStopCause) {
+fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, cause: VmStopCause) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
     core.propose(fx, VmCommand::Release { vm, expect, incarnation, cause });
 }
 
-fn hand_back(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, reason: String) {
+fn hand_back(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, op: OpId, reason: String) {
     core.propose(fx, VmCommand::GiveBack { vm: core.vm, op, expect: record.generation, reason });
 }

@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, replicated_state_view::VmRecord,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind, replicated_state_view::VmRecordForActor,
     role::pair_change::LockstepPairChange,
 };
 
@@ -52,9 +52,12 @@ impl PrimaryPairing {
     }
 
     /// The activity of a primary that is paused for a migration or has lost its secondary.
-    pub(super) fn activity(&self) -> Option<VmActivity> {
+    pub(super) fn activity(&self) -> Option<VmRoleActivityKind> {
         let is_held = self.session.as_ref().is_some_and(|session| session.protects && session.lost.is_some());
-        self.succession.as_ref().and_then(LockstepPairChange::activity).or(is_held.then_some(VmActivity::OutputHeld))
+        self.succession
+            .as_ref()
+            .and_then(LockstepPairChange::activity)
+            .or(is_held.then_some(VmRoleActivityKind::OutputHeld))
     }
 
     pub(crate) fn handle(&mut self, event: &VmEvent) {
@@ -98,7 +101,13 @@ impl PrimaryPairing {
     }
 
     /// Brings the session in line with the log, and proposes the next step of the pair.
-    pub(crate) fn reconcile(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord, generation: Generation) {
+    pub(crate) fn reconcile(
+        &mut self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecordForActor,
+        generation: Generation,
+    ) {
         let Some(pair) = &record.pair else { return self.unpair(fx, generation) };
         let op = pair.op;
         if core.keeping && !pair.protects {

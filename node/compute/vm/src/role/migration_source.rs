@@ -22,10 +22,10 @@ use pollux_state::{
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, VmTimeouts,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind, VmTimeouts,
     convergence::{self, ConvergenceTracker, PrecopyRoundVerdict},
     events_and_effects::{MigrationProgress, MigrationStage, PrecopyRoundReport},
-    replicated_state_view::VmRecord,
+    replicated_state_view::VmRecordForActor,
     role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
@@ -81,7 +81,7 @@ enum MigrationSourceStage {
 }
 
 impl MigrationSourceRole {
-    pub(crate) fn new(op: OpId, to: Owner, generation: Generation, record: &VmRecord, now: Millis) -> Self {
+    pub(crate) fn new(op: OpId, to: Owner, generation: Generation, record: &VmRecordForActor, now: Millis) -> Self {
         Self {
             op,
             to,
@@ -108,17 +108,17 @@ impl MigrationSourceRole {
         }
     }
 
-    pub(crate) fn activity(&self) -> VmActivity {
+    pub(crate) fn activity(&self) -> VmRoleActivityKind {
         match self.stage {
             MigrationSourceStage::Sending { .. } | MigrationSourceStage::Scanning { .. } if self.warm => {
-                VmActivity::Suspended
+                VmRoleActivityKind::Suspended
             }
             MigrationSourceStage::Connecting { .. }
             | MigrationSourceStage::Sending { .. }
             | MigrationSourceStage::Scanning { .. }
-            | MigrationSourceStage::Probing { .. } => VmActivity::Running,
-            MigrationSourceStage::Pausing | MigrationSourceStage::HandingOver { .. } => VmActivity::HandingOver,
-            MigrationSourceStage::Deciding { .. } => VmActivity::HandedOver,
+            | MigrationSourceStage::Probing { .. } => VmRoleActivityKind::Running,
+            MigrationSourceStage::Pausing | MigrationSourceStage::HandingOver { .. } => VmRoleActivityKind::HandingOver,
+            MigrationSourceStage::Deciding { .. } => VmRoleActivityKind::HandedOver,
         }
     }
 
@@ -226,7 +226,7 @@ impl MigrationSourceRole {
     }
 
     /// Drives a migration in progress.
-    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
+    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> RoleTransition {
         let handed_over = matches!(self.stage, MigrationSourceStage::Deciding { .. });
         // Once the target has everything, the guest is alive there whatever happens to this machine. If the machine
         // ends at that moment, the result of handing over is still to come.

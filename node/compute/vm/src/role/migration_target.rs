@@ -10,7 +10,7 @@ use pollux_state::{
 };
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind,
     role::{RoleTransition, RunningRole, VmRole},
 };
 
@@ -53,11 +53,11 @@ impl MigrationTargetRole {
         }
     }
 
-    pub(crate) fn activity(&self) -> VmActivity {
+    pub(crate) fn activity(&self) -> VmRoleActivityKind {
         match (self.received.is_some(), self.loaded) {
-            (false, _) => VmActivity::Receiving,
-            (true, false) => VmActivity::Loading,
-            (true, true) => VmActivity::Deciding,
+            (false, _) => VmRoleActivityKind::Receiving,
+            (true, false) => VmRoleActivityKind::Loading,
+            (true, true) => VmRoleActivityKind::Deciding,
         }
     }
 

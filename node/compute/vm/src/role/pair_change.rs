@@ -16,8 +16,8 @@ use pollux_state::{
 };
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, events_and_effects::MigrationProgress,
-    replicated_state_view::VmRecord,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind, events_and_effects::MigrationProgress,
+    replicated_state_view::VmRecordForActor,
 };
 
 /// How long a complete copy waits for a quorum, in milliseconds. Pages dirtied meanwhile are sent during the pause.
@@ -44,7 +44,12 @@ enum PairChangeStage {
 }
 
 impl LockstepPairChange {
-    pub(super) fn begin(fx: &mut Effects, record: &VmRecord, successor: PairReplacementNode, secondary: Owner) -> Self {
+    pub(super) fn begin(
+        fx: &mut Effects,
+        record: &VmRecordForActor,
+        successor: PairReplacementNode,
+        secondary: Owner,
+    ) -> Self {
         let PairReplacementNode { op, to, .. } = successor;
         let stage = if to == secondary { PairChangeStage::Copied } else { PairChangeStage::Copying };
         if stage == PairChangeStage::Copying {
@@ -64,9 +69,9 @@ impl LockstepPairChange {
     }
 
     /// The activity of a primary that is paused for a migration.
-    pub(super) fn activity(&self) -> Option<VmActivity> {
+    pub(super) fn activity(&self) -> Option<VmRoleActivityKind> {
         let paused = matches!(self.stage, PairChangeStage::Paused | PairChangeStage::Proposed);
-        (paused && self.successor.of == PairRole::Owner).then_some(VmActivity::HandedOver)
+        (paused && self.successor.of == PairRole::Owner).then_some(VmRoleActivityKind::HandedOver)
     }
 
     pub(super) fn handle(&mut self, event: &VmEvent) {

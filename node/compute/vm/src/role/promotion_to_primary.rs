@@ -11,7 +11,7 @@ use pollux_state::{id::OpId, operation::MigrationReport};
 
 use crate::{
     Effects, Millis, VmCore, VmEffect, VmEvent,
-    replicated_state_view::VmRecord,
+    replicated_state_view::VmRecordForActor,
     role::{RoleTransition, RunningRole, VmRole, lockstep_primary::PrimaryPairing},
 };
 
@@ -103,7 +103,7 @@ impl PromotedSuccessorRole {
         self.run(core, fx, &record)
     }
 
-    fn run(self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
+    fn run(self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> RoleTransition {
         core.resume(fx, record.generation);
         let (report, received) = self.received.unwrap_or((MigrationReport::default(), core.now));
         let as_of_epoch = self.pair.is_none() && self.lost.is_some();

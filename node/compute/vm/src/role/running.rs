@@ -10,8 +10,8 @@ use pollux_state::{
 };
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
-    replicated_state_view::VmRecord,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind,
+    replicated_state_view::VmRecordForActor,
     role::{
         GuestPreservationRole, MigrationSourceRole, ReleasingRole, RoleTransition, SecondaryRole, VmRole,
         lockstep_primary::{self, PrimaryPairing},
@@ -126,12 +126,12 @@ impl RunningRole {
         self.announce || self.pause.is_some() || self.pairing.is_copying()
     }
 
-    pub(crate) fn activity(&self) -> VmActivity {
+    pub(crate) fn activity(&self) -> VmRoleActivityKind {
         match (self.pause, self.resumed) {
-            (Some(_), _) if self.retry.is_some() => VmActivity::Resuming,
-            (Some(_), _) => VmActivity::WaitingForLease,
-            (None, true) => self.pairing.activity().unwrap_or(VmActivity::Running),
-            (None, false) => VmActivity::Resuming,
+            (Some(_), _) if self.retry.is_some() => VmRoleActivityKind::Resuming,
+            (Some(_), _) => VmRoleActivityKind::WaitingForLease,
+            (None, true) => self.pairing.activity().unwrap_or(VmRoleActivityKind::Running),
+            (None, false) => VmRoleActivityKind::Resuming,
         }
     }
 
@@ -249,7 +249,7 @@ impl RunningRole {
         &mut self,
         core: &mut VmCore,
         fx: &mut Effects,
-        record: &VmRecord,
+        record: &VmRecordForActor,
         reason: String,
     ) -> Option<RoleTransition> {
         if let (VmOwnershipPhase::Arriving { op, .. }, Some(_), false) = (&record.phase, &self.arrival, self.has_run) {
@@ -289,7 +289,7 @@ impl RunningRole {
     }
 
     /// Proposes that the guest is running on its new host.
-    fn report_arrival(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+    fn report_arrival(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         if self.resumed
             && let Some(arrival) = &mut self.arrival
             && let Some(received) = arrival.received.take()
@@ -354,7 +354,7 @@ impl RunningRole {
     /// Pauses a guest without a lease, and resumes it when the log confirms that it still belongs to this node:
     /// restarting a network switch then costs a pause, not a reboot (safety rule 6).
     fn pause_without_lease(&mut self, core: &mut VmCore, fx: &mut Effects) -> bool {
-        let needs_lease = core.owned(self.generation).is_some_and(VmRecord::needs_lease);
+        let needs_lease = core.owned(self.generation).is_some_and(VmRecordForActor::needs_lease);
         match self.pause {
             None if self.resumed && core.is_fenced() && needs_lease => {
                 self.pairing.interrupt(fx);

@@ -18,9 +18,9 @@ use alloc::{format, string::String};
 use pollux_state::{VmCommand, id::OpId};
 
 use crate::{
-    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
-    migration_messages::StandbyDevices,
-    replicated_state_view::VmRecord,
+    Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind,
+    migration_messages::MigrationStandbyDevices,
+    replicated_state_view::VmRecordForActor,
     role::{PromotedSuccessorRole, RoleTransition, RunningRole, VmRole},
 };
 
@@ -34,7 +34,7 @@ pub(crate) struct SecondaryRole {
     migration_since: Option<Millis>,
     ready: bool,
     /// The owner has asked for another standby.
-    rebuild: Option<StandbyDevices>,
+    rebuild: Option<MigrationStandbyDevices>,
     connected: bool,
     /// The primary is unresponsive or hands the VM over: the reason, and the time of the last acknowledged epoch.
     suspicion: Option<(String, Millis)>,
@@ -77,11 +77,11 @@ impl SecondaryRole {
         Self { reused: true, ..Self::new(op, since) }
     }
 
-    pub(crate) fn activity(&self) -> VmActivity {
+    pub(crate) fn activity(&self) -> VmRoleActivityKind {
         match (&self.suspicion, self.connected || self.reused) {
-            (Some(_), _) => VmActivity::TakingOver,
-            (None, true) => VmActivity::Secondary,
-            (None, false) => VmActivity::Preparing,
+            (Some(_), _) => VmRoleActivityKind::TakingOver,
+            (None, true) => VmRoleActivityKind::Secondary,
+            (None, false) => VmRoleActivityKind::Preparing,
         }
     }
 
@@ -200,7 +200,7 @@ impl SecondaryRole {
 
     /// Reuses the copy if a new pair has this node as its secondary. No other pair protects without a session of this
     /// role.
-    fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, record: &VmRecord) {
+    fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         let new = record.protecting_pair().filter(|pair| pair.secondary == core.me && pair.op != self.op);
         let (Some(pair), Some(from)) = (new, record.phase.owner()) else { return };
         self.op = pair.op;

@@ -42,7 +42,7 @@ pub fn protected() -> VmCoreTestRig {
     assert_eq!(fx, [VmEffect::Protected { generation: Generation(6) }]);
     (rig.record.generation, rig.record.pair) = (Generation(6), pair(OTHER, true));
     assert!(rig.publish().is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
     rig
 }
 
@@ -73,6 +73,6 @@ pub fn secondary_with_copy() -> VmCoreTestRig {
     rig.send(VmEvent::SourceConnected);
     rig.record.pair = pair(ME, true);
     assert!(rig.commit(6, running(OTHER)).is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Secondary, None));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Secondary, None));
     rig
 }

@@ -4,14 +4,15 @@
 pub mod lockstep;
 
 pub use pollux_state::{
-    Command, Outcome, Refusal, VmCommand,
+    ApplyOutcome, Command, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, MigrationReport},
-    vm::{DesiredVmState, LockstepPair, PendingTakeover, Protection, VmOwnershipPhase, VmStopCause},
+    vm::{DesiredVmState, LockstepPair, Protection, TakeoverAwaitingLease, VmOwnershipPhase, VmStopCause},
 };
 pub use pollux_vm::{
-    Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
-    VmReplicatedState, VmTimeouts, events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
+    Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmCore, VmEffect, VmEffectTicket, VmEvent,
+    VmReplicatedState, VmRoleActivityKind, VmTimeouts, events_and_effects::PrecopyRoundReport,
+    replicated_state_view::VmRecordForActor,
 };
 
 /// The daemon whose core is tested.
@@ -45,7 +46,7 @@ pub fn running(owner: Owner) -> VmOwnershipPhase {
 pub struct VmCoreTestRig {
     pub core: VmCore,
     /// The committed state; `publish` delivers it to the core.
-    pub record: VmRecord,
+    pub record: VmRecordForActor,
     pub now: u64,
     index: u64,
 }
@@ -65,7 +66,7 @@ impl VmCoreTestRig {
 
     /// Starts with this state from an earlier incarnation.
     pub fn with_inherited(inherited: PreviousDaemonLeftovers) -> Self {
-        let record = VmRecord {
+        let record = VmRecordForActor {
             generation: Generation(4),
             phase: STOPPED,
             desired: DesiredVmState::Running,
@@ -105,7 +106,7 @@ impl VmCoreTestRig {
         rig.send(VmEvent::MachineReady);
         rig.send(VmEvent::Resumed);
         rig.commit(5, running(ME));
-        assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(5))));
+        assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(5))));
         rig
     }
 
@@ -130,7 +131,7 @@ impl VmCoreTestRig {
     }
 
     /// Replies to the one proposal in `fx`, at the next log index.
-    pub fn reply(&mut self, fx: &Effects, outcome: Outcome) -> Effects {
+    pub fn reply(&mut self, fx: &Effects, outcome: ApplyOutcome) -> Effects {
         let (ticket, _) = proposal(fx).expect("something was proposed");
         self.index += 1;
         self.send(VmEvent::ProposalApplied { ticket, index: self.index, outcome })
@@ -208,10 +209,10 @@ pub fn received(at: u64) -> VmEvent {
     VmEvent::AllReceived { report: MigrationReport::default(), at }
 }
 
-pub fn too_late() -> Outcome {
-    Outcome::Refused(Refusal::Ended(OP))
+pub fn too_late() -> ApplyOutcome {
+    ApplyOutcome::Refused(Refusal::Ended(OP))
 }
 
-pub fn owned(generation: u64) -> Outcome {
-    Outcome::Owned(Generation(generation))
+pub fn owned(generation: u64) -> ApplyOutcome {
+    ApplyOutcome::Owned(Generation(generation))
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use pollux_api::ApiError;
-use pollux_auth::{HttpsCertificateError, HttpsCredential};
+use pollux_auth::{HttpsCertificateError, HttpsServerKeyAndCert};
 use pollux_http::https::{self, ServerConfig};
 use pollux_state_dir::dir;
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     access::https_ca::{self, NAMES_MAX},
     api_helpers::DaemonApiService,
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
 };
 
 /// Delay before another attempt to open the listener.
@@ -147,24 +147,28 @@ async fn tls(daemon: &DaemonContext, settings: &HttpsSettings) -> Result<Arc<Ser
     let authority = https_ca::certificate(daemon).await?;
     let (path, names, now) =
         (daemon.dir.credential(), subject_names(daemon).await, Duration::from_millis(daemon.wall.now()));
-    let cached =
-        tokio::fs::read(&path).await.ok().and_then(|bytes| serde_json::from_slice::<HttpsCredential>(&bytes).ok());
-    let is_revoked = |credential: &HttpsCredential| https_ca::revocations(daemon).contains(credential);
+    let cached = tokio::fs::read(&path)
+        .await
+        .ok()
+        .and_then(|bytes| serde_json::from_slice::<HttpsServerKeyAndCert>(&bytes).ok());
+    let is_revoked = |credential: &HttpsServerKeyAndCert| https_ca::revocations(daemon).contains(credential);
     let credential = match cached {
         Some(cached) if !cached.needs_renewal(&names, &authority, now) && !is_revoked(&cached) => cached,
-        cached => match HttpsCredential::new(names, authority, now, |request| https_ca::sign(daemon, request)).await {
-            Ok(new) => {
-                let (path, saved) = (path.clone(), new.clone());
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir::write_json(&path, &saved)).await {
-                    tracing::warn!(%error, "cannot save the HTTPS certificate");
+        cached => {
+            match HttpsServerKeyAndCert::new(names, authority, now, |request| https_ca::sign(daemon, request)).await {
+                Ok(new) => {
+                    let (path, saved) = (path.clone(), new.clone());
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir::write_json(&path, &saved)).await {
+                        tracing::warn!(%error, "cannot save the HTTPS certificate");
+                    }
+                    new
                 }
-                new
+                Err(why) => {
+                    tracing::warn!(%why, "cannot obtain a new HTTPS certificate");
+                    cached.ok_or(HttpsError::NoCertificate(why))?
+                }
             }
-            Err(why) => {
-                tracing::warn!(%why, "cannot obtain a new HTTPS certificate");
-                cached.ok_or(HttpsError::NoCertificate(why))?
-            }
-        },
+        }
     };
     pollux_auth::server_config(&credential).map_err(|error| HttpsError::InvalidCredential(path, error))
 }

@@ -9,7 +9,7 @@ use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
     api_helpers::{propose, wait_applied},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     nodes::ca_key_replication::ClusterCaKeyError,
     peers::{
         rpc::{RpcMethod, ask},

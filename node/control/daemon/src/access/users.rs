@@ -1,8 +1,10 @@
 //! API handlers for users.
 
 use futures::future::join_all;
-use pollux_api::{AccessView, AddUser, ApiError, KeyView, PortView, SetUser, UserRole, UserView};
-use pollux_auth::{ApiKey, ApiKeySecret};
+use pollux_api::{
+    AddUser, ApiError, HttpsEndpointView, IssuedUserKeyView, RemoteAccessView, SetUserRole, UserRole, UserView,
+};
+use pollux_auth::{ApiKeySecret, ApiKeyWithCaPin};
 use pollux_http::{Users, caller};
 use pollux_state::{
     AccessCommand, ClusterState, Refusal,
@@ -39,29 +41,29 @@ fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
 }
 
 impl Users for DaemonApiService {
-    async fn access(&self) -> Result<AccessView, ApiError> {
+    async fn access(&self) -> Result<RemoteAccessView, ApiError> {
         let state = self.applied();
         let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
         ports.sort_by(|one, other| one.node.cmp(&other.node));
         let authority = Some(&state.access.authority[..]).filter(|it| !it.is_empty());
         let (certificate, fingerprint) = (authority.map(pollux_auth::pem), authority.map(pollux_auth::fingerprint));
-        Ok(AccessView { caller: caller::current(), certificate, fingerprint, ports })
+        Ok(RemoteAccessView { caller: caller::current(), certificate, fingerprint, ports })
     }
 
     async fn users(&self) -> Result<Vec<UserView>, ApiError> {
         Ok(self.applied().access.users.iter().map(view).collect())
     }
 
-    async fn add_user(&self, AddUser { name, role: requested }: AddUser) -> Result<KeyView, ApiError> {
+    async fn add_user(&self, AddUser { name, role: requested }: AddUser) -> Result<IssuedUserKeyView, ApiError> {
         self.with_new_key(&name, |key| AccessCommand::AddUser { name: name.clone(), role: role(requested), key }).await
     }
 
-    async fn set_user(&self, name: &str, request: SetUser) -> Result<UserView, ApiError> {
+    async fn set_user(&self, name: &str, request: SetUserRole) -> Result<UserView, ApiError> {
         self.propose(AccessCommand::SetRole { name: name.to_owned(), role: role(request.role) }.into()).await?;
         find_user(&self.applied(), name)
     }
 
-    async fn replace_key(&self, name: &str) -> Result<KeyView, ApiError> {
+    async fn replace_key(&self, name: &str) -> Result<IssuedUserKeyView, ApiError> {
         self.with_new_key(name, |key| AccessCommand::SetKey { name: name.to_owned(), key }).await
     }
 
@@ -78,17 +80,20 @@ impl DaemonApiService {
         &self,
         name: &str,
         command: impl FnOnce([u8; 32]) -> AccessCommand,
-    ) -> Result<KeyView, ApiError> {
+    ) -> Result<IssuedUserKeyView, ApiError> {
         let secret =
             ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
         let command = command(secret.hash()).into();
         dry_run_commands(&self.0, &*self.state().await, [&command])?;
         let authority = https_ca::certificate(&self.0).await?;
         self.propose(command).await?;
-        Ok(KeyView { user: find_user(&self.applied(), name)?, key: ApiKey::new(secret, &authority).to_string() })
+        Ok(IssuedUserKeyView {
+            user: find_user(&self.applied(), name)?,
+            key: ApiKeyWithCaPin::new(secret, &authority).to_string(),
+        })
     }
 
-    async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> PortView {
+    async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> HttpsEndpointView {
         let (address, shut) = match state.level {
             ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
             _ => match rpc_client::query(&self.0, node.id, ask::Port).await {
@@ -103,6 +108,6 @@ impl DaemonApiService {
             }
             format!("https://{address}")
         });
-        PortView { node: node.name.clone(), url, shut }
+        HttpsEndpointView { node: node.name.clone(), url, shut }
     }
 }

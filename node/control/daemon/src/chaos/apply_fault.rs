@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
-use pollux_api::{ApiError, ErrorCode, FaultWay, FaultyStorage};
+use pollux_api::{ApiError, ErrorCode, FaultWay, StorageFaultTarget};
 use pollux_disk::InjectedIoFault;
 use pollux_link::{LinkFault, LinkFaultDirection, LinkFaultKind};
 use pollux_raft::InjectedRaftLogFault;
@@ -13,7 +13,7 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use super::{daemon_process_faults, restart_delay, sysrq_host_reset};
-use crate::{daemon::DaemonContext, lifecycle::systemd_restart_query, peers::rpc::FaultRequest};
+use crate::{daemon_context::DaemonContext, lifecycle::systemd_restart_query, peers::rpc::InjectFaultRpcRequest};
 
 /// Longest delay of a datagram or of a disk operation, in milliseconds: anything slower counts as dead.
 const DELAY_MS_MAX: u32 = 10_000;
@@ -34,7 +34,7 @@ pub(super) enum FaultApplyError {
 }
 
 /// Rejects a fault that cannot be injected on this node, before it is proposed.
-pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &FaultRequest) -> Result<(), ApiError> {
+pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &InjectFaultRpcRequest) -> Result<(), ApiError> {
     let name = daemon.identity.name();
     let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
     let rejected = |why: String, todo: &str| Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).todo(todo));
@@ -57,7 +57,7 @@ pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &FaultReques
     if order.kind == FaultKind::Reset {
         return sysrq_host_reset::check(name, daemon.reset_by.as_deref()).await;
     }
-    if order.kind.is_storage_fault() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
+    if order.kind.is_storage_fault() && order.storage == StorageFaultTarget::Pools && !has_pools(daemon) {
         let todo = "nothing was done; choose another node, or this node's log";
         return rejected(format!("{name} has no pools"), todo);
     }
@@ -75,12 +75,16 @@ fn has_pools(daemon: &DaemonContext) -> bool {
 }
 
 /// Applies the fault until a deadline.
-pub(super) async fn begin(daemon: &DaemonContext, order: &FaultRequest, until: Instant) -> Result<(), FaultApplyError> {
+pub(super) async fn begin(
+    daemon: &DaemonContext,
+    order: &InjectFaultRpcRequest,
+    until: Instant,
+) -> Result<(), FaultApplyError> {
     let left = until.saturating_duration_since(Instant::now());
     let delay = Duration::from_millis(order.delay_ms.into());
     let inject_storage_fault = |pool_fault, log_fault| match order.storage {
-        FaultyStorage::Log => daemon.consensus.inject_log_fault(log_fault, until),
-        FaultyStorage::Pools => {
+        StorageFaultTarget::Log => daemon.consensus.inject_log_fault(log_fault, until),
+        StorageFaultTarget::Pools => {
             let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
             tracing::info!(pools, "injected a fault into this node's pools");
         }
@@ -112,7 +116,7 @@ pub(super) async fn begin(daemon: &DaemonContext, order: &FaultRequest, until: I
     Ok(())
 }
 
-fn inject_network_fault(daemon: &DaemonContext, order: &FaultRequest, kind: LinkFaultKind, until: Instant) {
+fn inject_network_fault(daemon: &DaemonContext, order: &InjectFaultRpcRequest, kind: LinkFaultKind, until: Instant) {
     let state = daemon.applied();
     let is_affected =
         |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));

@@ -1,6 +1,6 @@
 //! Predicts the outcome of an injected fault for each affected VM. Pure.
 
-use pollux_api::{FaultKind, FaultyStorage, InjectFault, VmFate, VmForecast};
+use pollux_api::{FaultKind, InjectFault, StorageFaultTarget, VmFate, VmForecast};
 use pollux_state::{
     ClusterState,
     id::NodeId,
@@ -28,7 +28,7 @@ enum NodeFaultImpact {
 }
 
 fn impact(request: &InjectFault) -> Option<NodeFaultImpact> {
-    let storage = (request.storage == FaultyStorage::Pools).then_some(NodeFaultImpact::NoStorage);
+    let storage = (request.storage == StorageFaultTarget::Pools).then_some(NodeFaultImpact::NoStorage);
     match request.fault {
         FaultKind::Kill | FaultKind::Pause | FaultKind::Reset => Some(NodeFaultImpact::Dead),
         FaultKind::Cut => Some(NodeFaultImpact::Isolated),

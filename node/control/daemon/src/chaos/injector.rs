@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     api_helpers::{propose, wait_applied},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     jobs::LocalInjectedFault,
-    peers::rpc::FaultRequest,
+    peers::rpc::InjectFaultRpcRequest,
 };
 
 /// Delay before the fault begins, so that the caller still gets the response, in milliseconds.
@@ -34,10 +34,10 @@ const RESPONSE_GRACE_MS: u64 = 200;
 const RETRY_MS: u64 = 1_000;
 
 /// Begins a fault of this node once the log has accepted it.
-pub(crate) async fn inject_local(daemon: &DaemonContext, order: FaultRequest) -> Result<FaultView, ApiError> {
+pub(crate) async fn inject_local(daemon: &DaemonContext, order: InjectFaultRpcRequest) -> Result<FaultView, ApiError> {
     apply_fault::check_injectable(daemon, &order).await?;
     let (id, clock) = (daemon.minter().next_id(), DaemonUptimeClock::start());
-    let FaultRequest { permission, kind, ms, vm, .. } = order;
+    let InjectFaultRpcRequest { permission, kind, ms, vm, .. } = order;
     let reserved = daemon.faults.reserve(id, order).ok_or_else(|| {
         ApiError::new(ErrorCode::FaultRejected, format!("{} already has an injected fault", daemon.identity.name()))
             .node(daemon.identity.name())

@@ -40,7 +40,7 @@ pub(super) enum HostResetError {
 
 /// The parts of the daemon's environment that matter for a reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct HostResetEnvironment {
+struct ChaosHostResetEnvironment {
     /// The sysrq trigger file.
     trigger: Option<PathBuf>,
     /// It runs in the host's PID and network namespaces.
@@ -51,7 +51,7 @@ struct HostResetEnvironment {
     setting: String,
 }
 
-impl HostResetEnvironment {
+impl ChaosHostResetEnvironment {
     async fn detect(trigger: Option<&Path>) -> Self {
         Self {
             trigger: trigger.map(Path::to_owned),
@@ -88,7 +88,7 @@ fn in_host_namespaces() -> io::Result<bool> {
 
 /// Refuses a reset of the host of node `name` that could not happen, or should not.
 pub(super) async fn check(name: &str, trigger: Option<&Path>) -> Result<(), ApiError> {
-    let host = HostResetEnvironment::detect(trigger).await;
+    let host = ChaosHostResetEnvironment::detect(trigger).await;
     let refused = |reason: HostResetError| {
         let todo = match reason {
             HostResetError::NoTrigger => "run it as the package's `pollux.service`, which has `POLLUX_RESET_BY`",
@@ -108,7 +108,7 @@ pub(super) async fn check(name: &str, trigger: Option<&Path>) -> Result<(), ApiE
 
 /// Resets the host, if that is still allowed. Returns only if it has not happened.
 pub(super) async fn reset(trigger: Option<&Path>) -> HostResetError {
-    let host = HostResetEnvironment::detect(trigger).await;
+    let host = ChaosHostResetEnvironment::detect(trigger).await;
     match host.may_reset() {
         Ok(trigger) => write_trigger(trigger).err().map_or(HostResetError::Ignored, HostResetError::Io),
         Err(error) => error,
@@ -125,12 +125,12 @@ mod tests {
     use super::*;
 
     /// A host that may be reset, with a test file as its trigger.
-    fn resettable_host(trigger: &Path) -> HostResetEnvironment {
+    fn resettable_host(trigger: &Path) -> ChaosHostResetEnvironment {
         let trigger = Some(trigger.to_owned());
-        HostResetEnvironment { trigger, in_host_namespaces: true, starts_at_boot: true, setting: "438\n".into() }
+        ChaosHostResetEnvironment { trigger, in_host_namespaces: true, starts_at_boot: true, setting: "438\n".into() }
     }
 
-    fn rejection(modify: impl Fn(&mut HostResetEnvironment)) -> Option<String> {
+    fn rejection(modify: impl Fn(&mut ChaosHostResetEnvironment)) -> Option<String> {
         let mut host = resettable_host(Path::new("/nonexistent/trigger"));
         modify(&mut host);
         host.may_reset().err().map(|error| error.to_string())

@@ -3,7 +3,7 @@
 use pollux_state::id::OpId;
 use tokio::{sync::watch, time::Instant};
 
-use crate::peers::rpc::FaultRequest;
+use crate::peers::rpc::InjectFaultRpcRequest;
 
 /// Holds at most one injected fault.
 #[derive(Debug, Default)]
@@ -14,17 +14,17 @@ pub(crate) struct ActiveFaultSlot(watch::Sender<Option<LocalInjectedFault>>);
 pub(crate) struct LocalInjectedFault {
     /// The proposal that begins it.
     pub(crate) id: OpId,
-    pub(crate) order: FaultRequest,
+    pub(crate) order: InjectFaultRpcRequest,
     /// Its end, once the log has accepted it.
     pub(crate) until: Option<Instant>,
 }
 
 /// Reserves the slot until the fault is committed. Dropping it earlier frees the slot.
-pub(crate) struct FaultReservation<'a>(&'a ActiveFaultSlot);
+pub(crate) struct ActiveFaultSlotGuard<'a>(&'a ActiveFaultSlot);
 
 impl ActiveFaultSlot {
     /// Reserves the slot. `None`: it is taken.
-    pub(crate) fn reserve(&self, id: OpId, order: FaultRequest) -> Option<FaultReservation<'_>> {
+    pub(crate) fn reserve(&self, id: OpId, order: InjectFaultRpcRequest) -> Option<ActiveFaultSlotGuard<'_>> {
         let was_free = self.0.send_if_modified(|slot| {
             let is_free = slot.is_none();
             if is_free {
@@ -32,7 +32,7 @@ impl ActiveFaultSlot {
             }
             is_free
         });
-        was_free.then(|| FaultReservation(self))
+        was_free.then(|| ActiveFaultSlotGuard(self))
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<LocalInjectedFault>> {
@@ -53,7 +53,7 @@ impl ActiveFaultSlot {
     }
 }
 
-impl FaultReservation<'_> {
+impl ActiveFaultSlotGuard<'_> {
     /// Activates the fault, once this node has seen it committed.
     pub(crate) fn begin(self, until: Instant) {
         self.0.0.send_modify(|slot| {
@@ -64,7 +64,7 @@ impl FaultReservation<'_> {
     }
 }
 
-impl Drop for FaultReservation<'_> {
+impl Drop for ActiveFaultSlotGuard<'_> {
     fn drop(&mut self) {
         // One that has begun stays until it is over.
         self.0.0.send_if_modified(|slot| slot.take_if(|fault| fault.until.is_none()).is_some());
@@ -75,14 +75,14 @@ impl Drop for FaultReservation<'_> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pollux_api::{FaultWay, FaultyStorage};
+    use pollux_api::{FaultWay, StorageFaultTarget};
     use pollux_state::chaos::FaultKind;
 
     use super::*;
 
     #[test]
     fn slot_holds_one_fault_and_rejection_frees_it() {
-        let order = || FaultRequest {
+        let order = || InjectFaultRpcRequest {
             permission: OpId([1; 16]),
             kind: FaultKind::Cut,
             ms: 1_000,
@@ -91,7 +91,7 @@ mod tests {
             way: FaultWay::Both,
             delay_ms: 0,
             loss_percent: 0,
-            storage: FaultyStorage::Pools,
+            storage: StorageFaultTarget::Pools,
             ahead_ms: 0,
             restarted_by_caller: false,
         };

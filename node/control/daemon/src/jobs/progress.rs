@@ -1,7 +1,7 @@
 //! The progress of running and recent imports, exports and replica verifications.
 
 use parking_lot::Mutex;
-use pollux_api::{ApiError, ErrorCode, TransferKind, TransferView, VerificationView};
+use pollux_api::{ApiError, ErrorCode, ImportExportJobView, TransferKind, VerificationView};
 use pollux_state::{UnixMs, id::OpId};
 use tokio::sync::watch;
 
@@ -28,10 +28,10 @@ fn track<V>(jobs: &mut JobList<V>, view: V, has_ended: fn(&V) -> bool) -> Option
 
 /// Lock order: the list, then the watch channel of one transfer.
 #[derive(Debug, Default)]
-pub(crate) struct ImportExportJobs(Mutex<JobList<TransferView>>);
+pub(crate) struct ImportExportJobs(Mutex<JobList<ImportExportJobView>>);
 
 /// Publishes the progress of a transfer.
-pub(crate) type TransferProgress = watch::Sender<TransferView>;
+pub(crate) type TransferProgress = watch::Sender<ImportExportJobView>;
 
 impl ImportExportJobs {
     /// Adds one that begins `now`, unless too many are running.
@@ -44,7 +44,7 @@ impl ImportExportJobs {
         now: UnixMs,
     ) -> Result<TransferProgress, ApiError> {
         let mut jobs = self.0.lock();
-        let view = TransferView {
+        let view = ImportExportJobView {
             id: jobs.last().map_or(1, |newest| newest.borrow().id + 1),
             kind,
             volume: volume.to_owned(),
@@ -57,14 +57,14 @@ impl ImportExportJobs {
             started: now,
             error: None,
         };
-        track(&mut jobs, view, TransferView::ended).ok_or_else(|| {
+        track(&mut jobs, view, ImportExportJobView::ended).ok_or_else(|| {
             let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
             ApiError::new(ErrorCode::LimitExceeded, message)
                 .todo("wait until one of them has ended, or use another node")
         })
     }
 
-    pub(crate) fn find(&self, id: u64) -> Option<TransferView> {
+    pub(crate) fn find(&self, id: u64) -> Option<ImportExportJobView> {
         self.0.lock().iter().find(|job| job.borrow().id == id).map(|job| job.borrow().clone())
     }
 }

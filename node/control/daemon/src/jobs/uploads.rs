@@ -13,7 +13,7 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use futures::{StreamExt, stream::BoxStream};
 use parking_lot::Mutex;
-use pollux_api::{ApiError, BeginUpload, ErrorCode, UPLOAD_PREFIX, UploadView};
+use pollux_api::{ApiError, ErrorCode, ReserveUploadRequest, UPLOAD_PREFIX, UploadedFileView};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
 use tokio::{
@@ -60,9 +60,9 @@ impl UploadedImageFile {
         self.dir.path().join(&self.name)
     }
 
-    fn view(&self, id: &str) -> UploadView {
+    fn view(&self, id: &str) -> UploadedFileView {
         let path = format!("{UPLOAD_PREFIX}{id}/{}", self.name);
-        UploadView { id: id.to_owned(), path, size_bytes: self.size_bytes }
+        UploadedFileView { id: id.to_owned(), path, size_bytes: self.size_bytes }
     }
 }
 
@@ -103,8 +103,8 @@ impl UploadedImageStore {
     }
 
     /// Allocates space for a file. Blocks.
-    pub(crate) fn begin(&self, id: String, request: BeginUpload) -> Result<UploadView, ApiError> {
-        let BeginUpload { name, size_bytes } = request;
+    pub(crate) fn begin(&self, id: String, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
+        let ReserveUploadRequest { name, size_bytes } = request;
         let is_forbidden = |letter: char| letter == '/' || letter.is_control();
         if ["", ".", ".."].contains(&name.as_str()) || name.len() > NAME_MAX || name.contains(is_forbidden) {
             return Err(ApiError::invalid(format!(
@@ -144,7 +144,7 @@ impl UploadedImageStore {
         &self,
         id: &str,
         mut content: BoxStream<'_, io::Result<Bytes>>,
-    ) -> Result<UploadView, ApiError> {
+    ) -> Result<UploadedFileView, ApiError> {
         let upload = self.waiting.lock().extract_if(|it, upload| it == id && !upload.is_complete).next();
         let (_, upload) = upload.ok_or_else(not_found)?;
         let wrong = |reason: &str| {
@@ -223,7 +223,8 @@ mod tests {
     async fn upload_needs_full_content_and_a_plain_name() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = UploadedImageStore::new(dir.path().join("uploads"));
-        let begin = |name: &str, size_bytes| uploads.begin("7".into(), BeginUpload { name: name.into(), size_bytes });
+        let begin =
+            |name: &str, size_bytes| uploads.begin("7".into(), ReserveUploadRequest { name: name.into(), size_bytes });
         let fill = |content: &'static [u8]| uploads.fill("7", stream::iter([Ok(content.into())]).boxed());
         for (name, size) in [("../node.json", 4), ("..", 4), ("", 4), ("a\n", 4), ("empty", 0), ("huge", u64::MAX)] {
             assert!(begin(name, size).is_err(), "{name}");

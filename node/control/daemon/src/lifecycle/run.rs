@@ -11,20 +11,20 @@ use futures::future::{LocalBoxFuture, join, join3};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
     VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
-    platform::{KeptGuestStoreConfig, VmPlatform},
+    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
     qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_failpoints::{failpoints, safeguard_switches};
 use pollux_http::server;
 use pollux_image::{QemuImg, QemuImgLimits};
-use pollux_link::{ClusterCa, NodeTlsIdentity, PeerRole, QuicEndpoint, QuicEndpointOptions};
+use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
 use pollux_pools::{NodeStorage, ScrubSettings};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_replication::BandwidthBudget;
 use pollux_state::{Proposal, id::Owner};
 use pollux_state_dir::{
+    cluster_identity_switch,
     dir::{self, NodeConfigFile, StateDir},
-    identity_replacement,
 };
 use pollux_vm::{VmReplicatedState, VmTimeouts};
 use pollux_wire::rpc_error_codes::RemoteError;
@@ -35,8 +35,8 @@ use crate::{
     access::https::{self, HttpsSettings},
     api_helpers::DaemonApiService,
     chaos,
-    cluster_log::ClusterLog,
-    daemon::DaemonContext,
+    cluster_log::ConsensusWithMetrics,
+    daemon_context::DaemonContext,
     error::DaemonRunError,
     jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
     lifecycle::{
@@ -109,7 +109,8 @@ async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError>
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
     let ioeventfd = config.ioeventfd;
     let machines = move |group: &str| {
-        Ok(Arc::new(QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd)?) as Arc<dyn VmPlatform>)
+        Ok(Arc::new(QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd)?)
+            as Arc<dyn HostHypervisorBackend>)
     };
     Box::pin(run_with(config, shutdown, machines)).await
 }
@@ -122,7 +123,7 @@ async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError>
 pub async fn run_with(
     config: DaemonRunConfig,
     shutdown: ShutdownSignal,
-    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>> + Send,
+    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn HostHypervisorBackend>> + Send,
 ) -> Result<(), DaemonRunError> {
     let dir = StateDir::open(&config.dir);
     if !dir.is_initialized() {
@@ -198,7 +199,7 @@ impl RunningDaemon {
         if result.is_ok() {
             let restarting = shutdown.restarting.is_cancelled();
             let timeouts =
-                shutdown::ShutdownTimeouts { stop: config.stop_guests, keep: config.keep_guests, restarting };
+                shutdown::DaemonShutdownTimeouts { stop: config.stop_guests, keep: config.keep_guests, restarting };
             shutdown.forced.run_until_cancelled(Box::pin(shutdown::keep_or_stop_guests(daemon, timeouts))).await;
         }
         self.guests_off.cancel();
@@ -329,7 +330,7 @@ impl RunningDaemon {
         let vms = VmActorRegistry::start(VmActorSharedContext {
             me,
             host: daemon.host.clone(),
-            log: Arc::new(ClusterLog(daemon.consensus.clone())),
+            log: Arc::new(ConsensusWithMetrics(daemon.consensus.clone())),
             endpoint: daemon.endpoint.clone(),
             bulk,
             markers,
@@ -383,9 +384,9 @@ async fn open_daemon(
     config: &DaemonRunConfig,
     dir: &StateDir,
     stop: &CancellationToken,
-    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>>,
+    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn HostHypervisorBackend>>,
 ) -> Result<Option<(Arc<DaemonContext>, NodeConfigFile)>, DaemonRunError> {
-    identity_replacement::finish(dir)?;
+    cluster_identity_switch::finish(dir)?;
     failpoints::look_in(&config.dir);
     let mut node: NodeConfigFile = dir::read_json(&dir.node_file())?;
     let identity = NodeTlsIdentity::load(&dir.identity())?;
@@ -393,7 +394,7 @@ async fn open_daemon(
         return Err(DaemonRunError::LogEntriesLost { name: identity.name().to_owned(), what });
     }
     let authority = load_ca_key(dir, &identity)?;
-    let host: Arc<dyn VmPlatform> = if identity.role() == PeerRole::Witness {
+    let host: Arc<dyn HostHypervisorBackend> = if identity.role() == PeerMembershipRole::Witness {
         Arc::new(WitnessPlatform)
     } else {
         machines(&cgroup_name(config, &node, &identity)).map_err(|error| DaemonRunError::Host(error.to_string()))?
@@ -448,7 +449,7 @@ fn load_ca_key(dir: &StateDir, identity: &NodeTlsIdentity) -> Result<Option<Clus
     if !path.exists() {
         return Ok(None);
     }
-    if identity.role() == PeerRole::Witness {
+    if identity.role() == PeerMembershipRole::Witness {
         tracing::error!(path = %path.display(), "only members may hold the cluster's CA key: this witness does not use it; delete it here");
         return Ok(None);
     }

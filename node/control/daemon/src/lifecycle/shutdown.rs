@@ -11,7 +11,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api_helpers::DaemonApiService, daemon::DaemonContext, error::DaemonRunError, lifecycle::systemd_restart_query,
+    api_helpers::DaemonApiService, daemon_context::DaemonContext, error::DaemonRunError,
+    lifecycle::systemd_restart_query,
 };
 
 /// Time for guests that cannot wait for the next daemon to shut down, in milliseconds. It is short, because the others
@@ -59,7 +60,7 @@ impl ShutdownSignal {
 }
 
 /// Guest timeouts during daemon shutdown.
-pub(crate) struct ShutdownTimeouts {
+pub(crate) struct DaemonShutdownTimeouts {
     /// For the guests to shut down.
     pub(crate) stop: Duration,
     /// For paused guests to wait for the next daemon.
@@ -75,7 +76,7 @@ pub(crate) fn keep_timeout(keep: Duration) -> Duration {
 
 /// Hands the guests over to the next daemon. Those that cannot be kept, or all if no daemon follows, get time to shut
 /// down.
-pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, patience: ShutdownTimeouts) {
+pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, patience: DaemonShutdownTimeouts) {
     let Some(vms) = daemon.vms().filter(|_| !daemon.is_witness()) else { return };
     // They run here afterwards, and are treated like the others.
     vms.finish_takeovers().await;

@@ -6,9 +6,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use pollux_raft::{ClusterBootstrapError, Consensus};
 use pollux_state::{
-    Command, Outcome, Proposal, Refusal,
+    ApplyOutcome, Command, Proposal, Refusal,
     id::{Incarnation, NodeId},
-    node::HostInfo,
+    node::HostCapabilities,
 };
 
 use crate::error::DaemonRunError;
@@ -46,7 +46,7 @@ pub async fn bootstrap_cluster(consensus: &Consensus, bootstrap: &Proposal) -> R
 pub async fn begin_incarnation(
     consensus: &Consensus,
     node: NodeId,
-    (address, facts): (SocketAddr, HostInfo),
+    (address, facts): (SocketAddr, HostCapabilities),
     proposal: impl Fn(Command) -> Proposal,
 ) -> Result<Incarnation, DaemonRunError> {
     loop {
@@ -61,7 +61,7 @@ pub async fn begin_incarnation(
         let propose = || consensus.propose(proposal.clone(), ATTEMPT_TIMEOUT);
         let applied = retry("the start of this daemon is not in the cluster's log yet", propose).await;
         let refusal = match applied.outcome.into_result() {
-            Ok(Outcome::Incarnation(incarnation)) => return Ok(incarnation),
+            Ok(ApplyOutcome::Incarnation(incarnation)) => return Ok(incarnation),
             Ok(outcome) => return Err(DaemonRunError::Refused(format!("unexpected outcome: {outcome:?}"))),
             Err(refusal) => refusal,
         };
@@ -101,7 +101,7 @@ mod tests {
     };
 
     use pollux_agent::IdGenerator;
-    use pollux_link::{ClusterCa, PeerRole, QuicEndpoint, QuicEndpointOptions};
+    use pollux_link::{ClusterCa, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
     use pollux_raft::{ConsensusConfig, RaftStoreLocation};
     use pollux_state::id::ClusterId;
 
@@ -114,7 +114,7 @@ mod tests {
     /// The log of a new cluster, with its first node at this address.
     async fn new_cluster(minter: &IdGenerator) -> (Consensus, SocketAddr) {
         let authority = ClusterCa::create(CLUSTER).unwrap();
-        let identity = authority.identity(FIRST, "n1", PeerRole::Member).unwrap();
+        let identity = authority.identity(FIRST, "n1", PeerMembershipRole::Member).unwrap();
         let any = (Ipv4Addr::LOCALHOST, 0).into();
         let endpoint =
             QuicEndpoint::bind(QuicEndpointOptions::new(any, identity), Arc::new(PeerService::default())).unwrap();
@@ -133,7 +133,7 @@ mod tests {
         let minter = IdGenerator::random();
         let (consensus, address) = new_cluster(&minter).await;
         let proposal = |command| Proposal { user: None, id: minter.next_id(), by: FIRST, at: 1, command };
-        let begin = |node| begin_incarnation(&consensus, node, (address, HostInfo::default()), proposal);
+        let begin = |node| begin_incarnation(&consensus, node, (address, HostCapabilities::default()), proposal);
         assert_eq!(begin(FIRST).await.unwrap(), Incarnation(1));
         assert!(matches!(begin(NodeId(2)).await, Err(DaemonRunError::Refused(_))), "a node that never existed");
 

@@ -20,7 +20,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 
 pub(crate) use migrations::{CountedMigrations, count_migrations, migrations_from};
 pub(crate) use per_object::{HEALTHS, PoolMetricsSample, VolumeMetricsSample};
-pub(crate) use sample::{FailoverMetricsSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample, float};
+pub(crate) use sample::{CompletedFailoverSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample, float};
 
 /// Type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,13 +134,13 @@ const ROUNDS: [f64; 8] = [1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0];
 
 /// Outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProposalOutcome {
+pub(crate) enum ProposalOutcomeMetricLabel {
     Applied,
     Refused,
     Unknown,
 }
 
-impl ProposalOutcome {
+impl ProposalOutcomeMetricLabel {
     const ALL: [Self; 3] = [Self::Applied, Self::Refused, Self::Unknown];
 
     const fn as_label(self) -> &'static str {
@@ -186,7 +186,7 @@ fn register() {
     migrations::register();
     drop(::metrics::histogram!(RUNTIME_STALL));
     ::metrics::counter!(LEADER_CHANGES).absolute(0);
-    for outcome in ProposalOutcome::ALL {
+    for outcome in ProposalOutcomeMetricLabel::ALL {
         drop(::metrics::histogram!(PROPOSAL, "outcome" => outcome.as_label()));
     }
 }
@@ -213,7 +213,7 @@ fn family(text: &str) -> (usize, String) {
 }
 
 /// Records a proposal's latency and outcome.
-pub(crate) fn record_proposal(took: Duration, outcome: ProposalOutcome) {
+pub(crate) fn record_proposal(took: Duration, outcome: ProposalOutcomeMetricLabel) {
     ::metrics::histogram!(PROPOSAL, "outcome" => outcome.as_label()).record(took.as_secs_f64());
 }
 
@@ -302,7 +302,7 @@ mod tests {
         let recorder = recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
             register();
-            for outcome in ProposalOutcome::ALL {
+            for outcome in ProposalOutcomeMetricLabel::ALL {
                 record_proposal(Duration::from_millis(7), outcome);
             }
             sample::tests::example().publish();

@@ -40,11 +40,11 @@ pub(crate) struct MetricsSample {
     /// VMs that are to be protected and are not.
     pub(crate) at_risk: u64,
     /// Time that VMs spent at risk.
-    pub(crate) unprotected: pollux_api::Unprotected,
+    pub(crate) unprotected: pollux_api::UnprotectedTimeView,
     /// VMs that are to survive the loss of their host, by kind.
     pub(crate) protected: BTreeMap<&'static str, u64>,
     /// The last failover of each kind.
-    pub(crate) last_failovers: BTreeMap<&'static str, FailoverMetricsSample>,
+    pub(crate) last_failovers: BTreeMap<&'static str, CompletedFailoverSample>,
     /// Whether each node has an injected fault, by name.
     pub(crate) injected_faults: BTreeMap<String, bool>,
     pub(crate) machines: u64,
@@ -69,7 +69,7 @@ pub(crate) struct MetricsSample {
 
 /// A successful failover.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FailoverMetricsSample {
+pub(crate) struct CompletedFailoverSample {
     /// In milliseconds since 1970.
     pub(crate) at: u64,
     pub(crate) outage_ms: u64,
@@ -131,7 +131,7 @@ impl MetricsSample {
     fn failovers(&self) {
         gauges(VMS_PROTECTED, "kind", &KINDS, &self.protected);
         for kind in KINDS {
-            let FailoverMetricsSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
+            let CompletedFailoverSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(FAILOVER_PROVEN, "kind" => kind).set(float(at) / 1000.0);
             ::metrics::gauge!(FAILOVER_OUTAGE, "kind" => kind).set(float(outage_ms) / 1000.0);
         }
@@ -238,7 +238,7 @@ pub(super) mod tests {
             phases: [("running", 1), ("moving", 1)].into(),
             runtimes: [("running", 1), ("sending", 1)].into(),
             protected: [("lockstep", 1)].into(),
-            last_failovers: [("lockstep", FailoverMetricsSample { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
+            last_failovers: [("lockstep", CompletedFailoverSample { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
             injected_faults: [("n1".into(), false), ("n2".into(), true)].into(),
             machines: 2,
             active_migrations: 1,

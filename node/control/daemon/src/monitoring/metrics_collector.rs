@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use pollux_agent::host_ms;
-use pollux_api::Runtime;
+use pollux_api::VmRunStateView;
 use pollux_link::TrafficClass;
 use pollux_raft::RaftRole;
 use pollux_state::{
@@ -13,8 +13,8 @@ use pollux_state::{
 };
 
 use crate::{
-    daemon::DaemonContext,
-    metrics::{self, CountedMigrations, FailoverMetricsSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
+    daemon_context::DaemonContext,
+    metrics::{self, CompletedFailoverSample, CountedMigrations, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
     peers::rpc_handlers,
     storage, views,
 };
@@ -87,7 +87,7 @@ async fn collect(daemon: &DaemonContext) -> MetricsSample {
     }
     let last = [("lockstep", &state.failovers.lockstep), ("restart", &state.failovers.restart)];
     let proven =
-        |last: &CompletedFailover| FailoverMetricsSample { at: last.at, outage_ms: last.parts.total_ms().into() };
+        |last: &CompletedFailover| CompletedFailoverSample { at: last.at, outage_ms: last.parts.total_ms().into() };
     sample.last_failovers.extend(last.into_iter().filter_map(|(kind, last)| Some((kind, proven(last.as_ref()?)))));
     let has_fault = |node: &Node| state.chaos.fault_of(node.id, host_ms()).is_some();
     sample.injected_faults.extend(state.nodes.values().map(|node| (node.name.clone(), has_fault(node))));
@@ -134,19 +134,19 @@ fn phase_label(vm: &Vm) -> &'static str {
 }
 
 /// The metric's label for a runtime state. `None`: the state is unknown.
-fn runtime_label(runtime: Runtime) -> Option<&'static str> {
+fn runtime_label(runtime: VmRunStateView) -> Option<&'static str> {
     let at = match runtime {
-        Runtime::None => 0,
-        Runtime::Starting => 1,
-        Runtime::Running => 2,
-        Runtime::Paused => 3,
-        Runtime::Sending => 4,
-        Runtime::Saving => 5,
-        Runtime::Receiving => 6,
-        Runtime::Stopping => 7,
-        Runtime::Fenced => 8,
-        Runtime::Waiting => 9,
-        Runtime::Unknown => return None,
+        VmRunStateView::None => 0,
+        VmRunStateView::Starting => 1,
+        VmRunStateView::Running => 2,
+        VmRunStateView::Paused => 3,
+        VmRunStateView::Sending => 4,
+        VmRunStateView::Saving => 5,
+        VmRunStateView::Receiving => 6,
+        VmRunStateView::Stopping => 7,
+        VmRunStateView::Fenced => 8,
+        VmRunStateView::Waiting => 9,
+        VmRunStateView::Unknown => return None,
     };
     Some(RUNTIMES[at])
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{Health, LogState, NodeRole, NodeView, Problem, ProblemCode};
+use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogStatusView};
 use pollux_leader::ha_restart::suspension;
 use pollux_raft::ConsensusStatus;
 use pollux_state::{
@@ -78,26 +78,26 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
     for node in nodes {
         let unresponsive = node.silent_ms.unwrap_or_default() / 1000;
         let name = &node.name;
-        let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != Health::Down);
+        let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != NodeHealthView::Down);
         let mut report = |code, what: String, todo: &str| problems.push(Problem::new(code, what, todo).nodes([name]));
         if let Some(fault) = fault {
             report(ProblemCode::FaultInjected, format!("node {name} is {}", fault.describe()), END_FAULT_ADVICE);
         }
         match node.log {
-            LogState::Failed => {
+            RaftLogStatusView::Failed => {
                 let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
                 report(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE);
                 continue;
             }
-            LogState::Low => report(
+            RaftLogStatusView::Low => report(
                 ProblemCode::LogSpaceLow,
                 format!("node {name} is low on space for its log: {}", node.log_trouble),
                 "free space on the file system of its state directory; with a full disk the node accepts no changes",
             ),
-            LogState::Ok | LogState::Unknown => {}
+            RaftLogStatusView::Ok | RaftLogStatusView::Unknown => {}
         }
         match node.health {
-            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => {
+            NodeHealthView::Alive | NodeHealthView::Suspect | NodeHealthView::Down if node.incarnation == 0 => {
                 let remove = format!("pollux node remove {name}");
                 report(
                     ProblemCode::NodeNeverStarted,
@@ -105,16 +105,16 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
                     &format!("start it with `systemctl start pollux` on that host, or remove the node: `{remove}`"),
                 );
             }
-            Health::Down => {
+            NodeHealthView::Down => {
                 problems.push(node_down_problem(state, node, down, &scheduler));
                 // Its other problems do not matter now.
                 continue;
             }
-            Health::Suspect => {
+            NodeHealthView::Suspect => {
                 let what = format!("node {name} is overdue: no heartbeat for {unresponsive} s");
                 report(ProblemCode::NodeSuspect, what, "wait a moment; if this persists, check its load and network");
             }
-            Health::Alive | Health::Unknown => {}
+            NodeHealthView::Alive | NodeHealthView::Unknown => {}
         }
         let todo = "fix the cause, and restart the node's daemon";
         if node.incarnation > 0 && node.tracking != "ok" {
@@ -359,7 +359,8 @@ pub(crate) fn guest_problems(state: &ClusterState, report: GuestProblems) -> Vec
 pub(crate) fn failure_tolerance(nodes: &[NodeView]) -> Option<u64> {
     let voters = nodes.iter().filter(|node| node.role == NodeRole::Voter);
     let (alive, all) = voters.fold((0, 0), |(alive, all), node| {
-        let decides = matches!(node.health, Health::Alive | Health::Suspect) && node.log != LogState::Failed;
+        let decides = matches!(node.health, NodeHealthView::Alive | NodeHealthView::Suspect)
+            && node.log != RaftLogStatusView::Failed;
         (alive + u64::from(decides), all + 1)
     });
     alive.checked_sub(all / 2 + 1)
@@ -371,7 +372,8 @@ fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
     if !quorum {
         return None;
     }
-    let dead = voters.iter().filter(|node| node.health == Health::Down || node.log == LogState::Failed);
+    let dead =
+        voters.iter().filter(|node| node.health == NodeHealthView::Down || node.log == RaftLogStatusView::Failed);
     let dead: Vec<&str> = dead.map(|node| node.name.as_str()).collect();
     if failure_tolerance(nodes) == Some(0) && !dead.is_empty() {
         let (alive, all, names) = (voters.len() - dead.len(), voters.len(), dead.join(", "));
@@ -411,19 +413,20 @@ fn version_skew(nodes: &[NodeView]) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::Health::{Alive, Down, Suspect, Unknown};
+    use pollux_api::NodeHealthView::{Alive, Down, Suspect, Unknown};
     use pollux_fixtures::api_views;
 
     use super::*;
 
-    fn nodes(health: &[Health]) -> Vec<NodeView> {
-        let node = |(&health, at): (&Health, u32)| NodeView { name: format!("n{at}"), health, ..api_views::node() };
+    fn nodes(health: &[NodeHealthView]) -> Vec<NodeView> {
+        let node =
+            |(&health, at): (&NodeHealthView, u32)| NodeView { name: format!("n{at}"), health, ..api_views::node() };
         health.iter().zip(1..).map(node).collect()
     }
 
     #[test]
     fn failure_tolerance_counts_live_voters() {
-        let cases: [(&[Health], Option<u64>); 6] = [
+        let cases: [(&[NodeHealthView], Option<u64>); 6] = [
             (&[Alive], Some(0)),
             (&[Alive, Alive, Alive], Some(1)),
             (&[Alive, Suspect, Down], Some(0)),
@@ -448,7 +451,7 @@ mod tests {
 
     #[test]
     fn nodes_of_different_versions_are_named() {
-        let mut nodes = nodes(&[Health::Alive, Health::Alive, Health::Alive]);
+        let mut nodes = nodes(&[NodeHealthView::Alive, NodeHealthView::Alive, NodeHealthView::Alive]);
         assert_eq!(version_skew(&nodes), None);
         nodes[2].version = "0.2.0".into();
         let skew = version_skew(&nodes).expect("a problem").what;

@@ -4,15 +4,15 @@ use std::{collections::BTreeMap, fs};
 
 use futures::future::join_all;
 use pollux_agent::hypervisor_traits::GuestResourceUsage;
-use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
+use pollux_api::{ApiError, ErrorCode, ResourceUsageSample, UsageView};
 use pollux_http::ResourceUsage;
 use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
     api_helpers::DaemonApiService,
-    daemon::DaemonContext,
-    monitoring::usage_history::{SAMPLE_INTERVAL, UsageReading},
+    daemon_context::DaemonContext,
+    monitoring::usage_history::{ResourceCountersSample, SAMPLE_INTERVAL},
     name_lookup::{find_host, find_vm},
     peers::{rpc::ask, rpc_client},
 };
@@ -27,7 +27,8 @@ pub(crate) async fn watch(daemon: &DaemonContext) {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
         let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
-        let reading = UsageReading { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
+        let reading =
+            ResourceCountersSample { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
         daemon.usage_history.lock().add(reading);
     }
 }
@@ -80,7 +81,7 @@ impl ResourceUsage for DaemonApiService {
         Ok(view)
     }
 
-    async fn node_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+    async fn node_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
         let node = find_host(&self.applied(), name)?.id;
         let response = rpc_client::query(&self.0, node, ask::Past(None)).await;
         response.ok_or_else(|| {
@@ -89,13 +90,13 @@ impl ResourceUsage for DaemonApiService {
         })
     }
 
-    async fn vm_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+    async fn vm_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
         let state = self.applied();
         let (vm, hosts) = (find_vm(&state, name)?.id, self.responsive_hosts(&state).await);
         // It may have run on any of them within the hour.
         let response =
             join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Past(Some(vm))))).await;
-        let mut all: Vec<Usage> = response.into_iter().flatten().flatten().collect();
+        let mut all: Vec<ResourceUsageSample> = response.into_iter().flatten().flatten().collect();
         all.sort_by_key(|usage| usage.at);
         Ok(all)
     }

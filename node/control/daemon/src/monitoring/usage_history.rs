@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_agent::hypervisor_traits::GuestResourceUsage;
-use pollux_api::Usage;
+use pollux_api::ResourceUsageSample;
 use pollux_state::{UnixMs, id::VmId};
 
 use crate::metrics::float;
@@ -18,7 +18,7 @@ const HISTORY_LEN: usize = 720;
 
 /// The counters at one instant.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UsageReading {
+pub(crate) struct ResourceCountersSample {
     /// The time of day, which may jump, ...
     pub(crate) at: UnixMs,
     /// ... and the time since the first reading.
@@ -34,19 +34,19 @@ pub(crate) struct UsageReading {
 /// The usage between two readings.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct UsageInterval {
-    pub(crate) host: Usage,
-    pub(crate) vms: BTreeMap<VmId, Usage>,
+    pub(crate) host: ResourceUsageSample,
+    pub(crate) vms: BTreeMap<VmId, ResourceUsageSample>,
 }
 
 /// A ring buffer of usage intervals.
 #[derive(Debug, Default)]
 pub(crate) struct UsageHistory {
-    last: Option<UsageReading>,
+    last: Option<ResourceCountersSample>,
     intervals: VecDeque<UsageInterval>,
 }
 
 impl UsageHistory {
-    pub(crate) fn add(&mut self, now: UsageReading) {
+    pub(crate) fn add(&mut self, now: ResourceCountersSample) {
         if let Some(then) = self.last.as_ref().filter(|then| then.elapsed < now.elapsed) {
             if self.intervals.len() == HISTORY_LEN {
                 self.intervals.pop_front();
@@ -61,26 +61,32 @@ impl UsageHistory {
     }
 
     /// The usage of a guest, or else of the host, oldest first.
-    pub(crate) fn series(&self, vm: Option<VmId>) -> Vec<Usage> {
+    pub(crate) fn series(&self, vm: Option<VmId>) -> Vec<ResourceUsageSample> {
         self.intervals.iter().filter_map(|it| vm.map_or(Some(&it.host), |vm| it.vms.get(&vm))).copied().collect()
     }
 }
 
-fn interval_between(then: &UsageReading, now: &UsageReading) -> UsageInterval {
+fn interval_between(then: &ResourceCountersSample, now: &ResourceCountersSample) -> UsageInterval {
     let time = now.elapsed.saturating_sub(then.elapsed);
     let (mut vms, mut all) = (BTreeMap::new(), GuestResourceUsage::default());
     for (vm, (used, vcpus)) in &now.vms {
         let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.process == used.process) else { continue };
         let delta = counter_delta(before, used);
         let cpu_percent = percent(delta.cpu_time.as_secs_f64(), (time * *vcpus).as_secs_f64());
-        vms.insert(*vm, Usage { at: now.at, cpu_percent, memory_bytes: used.memory_bytes, ..rates(&delta, time) });
+        vms.insert(
+            *vm,
+            ResourceUsageSample { at: now.at, cpu_percent, memory_bytes: used.memory_bytes, ..rates(&delta, time) },
+        );
         all.disks = all.disks + delta.disks;
         all.received_bytes += delta.received_bytes;
         all.sent_bytes += delta.sent_bytes;
     }
     let (busy, ticks) = (now.ticks.0.saturating_sub(then.ticks.0), now.ticks.1.saturating_sub(then.ticks.1));
     let cpu_percent = percent(float(busy), float(ticks));
-    UsageInterval { host: Usage { at: now.at, cpu_percent, memory_bytes: now.memory_bytes, ..rates(&all, time) }, vms }
+    UsageInterval {
+        host: ResourceUsageSample { at: now.at, cpu_percent, memory_bytes: now.memory_bytes, ..rates(&all, time) },
+        vms,
+    }
 }
 
 /// The increase of the counters, which drop when a device is unplugged.
@@ -100,17 +106,17 @@ fn counter_delta(then: &GuestResourceUsage, now: &GuestResourceUsage) -> GuestRe
 }
 
 /// Disk and network rates.
-fn rates(delta: &GuestResourceUsage, time: Duration) -> Usage {
+fn rates(delta: &GuestResourceUsage, time: Duration) -> ResourceUsageSample {
     let per_s = |bytes: u64| u64::try_from(u128::from(bytes) * 1_000 / time.as_millis().max(1)).unwrap_or(u64::MAX);
     let wait_us = delta.disks.total_latency.as_micros().checked_div(delta.disks.requests.into());
-    Usage {
+    ResourceUsageSample {
         read_bytes_per_s: per_s(delta.disks.read_bytes),
         written_bytes_per_s: per_s(delta.disks.written_bytes),
         requests_per_s: tenths(float(delta.disks.requests) / time.as_secs_f64()),
         wait_us: wait_us.and_then(|us| us.try_into().ok()),
         received_bytes_per_s: per_s(delta.received_bytes),
         sent_bytes_per_s: per_s(delta.sent_bytes),
-        ..Usage::default()
+        ..ResourceUsageSample::default()
     }
 }
 
@@ -129,14 +135,20 @@ mod tests {
     use super::*;
 
     /// Two guests with two vCPUs, each having used `units` in this process.
-    fn reading(number: u32, process: i32, units: u32) -> UsageReading {
+    fn reading(number: u32, process: i32, units: u32) -> ResourceCountersSample {
         let (count, total_latency) = (u64::from(units), Duration::from_millis(30) * units);
         let disks = DriveStats { read_bytes: 500 * count, written_bytes: 0, requests: 10 * count, total_latency };
         let cpu_time = Duration::from_secs(1) * units;
         let used =
             GuestResourceUsage { process, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
         let (at, vms) = (u64::from(number), [(VmId(1), (used, 2)), (VmId(2), (used, 2))].into());
-        UsageReading { at, elapsed: SAMPLE_INTERVAL * number, ticks: (250 * at, 1_000 * at), memory_bytes: 9, vms }
+        ResourceCountersSample {
+            at,
+            elapsed: SAMPLE_INTERVAL * number,
+            ticks: (250 * at, 1_000 * at),
+            memory_bytes: 9,
+            vms,
+        }
     }
 
     #[test]
@@ -146,7 +158,7 @@ mod tests {
         assert!(history.latest().is_none());
         history.add(reading(2, 40, 101));
         let UsageInterval { host, vms } = history.latest().unwrap();
-        let guest = Usage {
+        let guest = ResourceUsageSample {
             at: 2,
             cpu_percent: 10.0,
             memory_bytes: 7,
@@ -154,18 +166,22 @@ mod tests {
             requests_per_s: 2.0,
             wait_us: Some(3_000),
             received_bytes_per_s: 10,
-            ..Usage::default()
+            ..ResourceUsageSample::default()
         };
         assert_eq!(vms[&VmId(1)], guest);
-        let twice = Usage { read_bytes_per_s: 200, requests_per_s: 4.0, received_bytes_per_s: 20, ..guest };
-        assert_eq!(host, Usage { cpu_percent: 25.0, memory_bytes: 9, ..twice });
+        let twice =
+            ResourceUsageSample { read_bytes_per_s: 200, requests_per_s: 4.0, received_bytes_per_s: 20, ..guest };
+        assert_eq!(host, ResourceUsageSample { cpu_percent: 25.0, memory_bytes: 9, ..twice });
     }
 
     #[test]
     fn counter_resets_cause_no_spike() {
         let mut history = UsageHistory::default();
         [reading(1, 40, 1), reading(2, 41, 900), reading(3, 41, 5)].into_iter().for_each(|it| history.add(it));
-        assert_eq!(history.series(Some(VmId(1))), [Usage { at: 3, memory_bytes: 7, ..Usage::default() }]);
+        assert_eq!(
+            history.series(Some(VmId(1))),
+            [ResourceUsageSample { at: 3, memory_bytes: 7, ..ResourceUsageSample::default() }]
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use pollux_link::{EndpointBindError, PeerRequestHandler, QuicEndpoint, QuicEndpo
 use pollux_state_dir::dir::{self, NodeConfigFile};
 use tokio_util::sync::CancellationToken;
 
-use crate::{api_helpers::reject_requests_while, daemon::DaemonContext};
+use crate::{api_helpers::reject_requests_while, daemon_context::DaemonContext};
 
 /// Interval between checks for an address that this host does not have yet, in milliseconds.
 const POLL_MS: u64 = 500;

@@ -8,7 +8,7 @@ use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
     api_helpers::DaemonApiService,
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     name_lookup::find_node,
     peers::{
         rpc::{CaKey, ask},

@@ -8,7 +8,7 @@ use pollux_link::JoinToken;
 use pollux_state::id::NodeId;
 
 use crate::{
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::{
         rpc::{GuestProblems, ask},
         rpc_client,

@@ -3,11 +3,11 @@
 use std::{env, fmt::Display, path::Path};
 
 use pollux_agent::{
-    platform::VmPlatform,
+    platform::HostHypervisorBackend,
     qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_api::{CheckState, CheckView};
-use pollux_state::node::HostInfo;
+use pollux_state::node::HostCapabilities;
 use pollux_wire::rpc_error_codes::error_chain;
 
 use crate::{
@@ -60,7 +60,7 @@ pub(super) fn view(what: &str, state: CheckState, found: String, todo: &str) -> 
 }
 
 fn findings(
-    facts: &HostInfo,
+    facts: &HostCapabilities,
     qemu: &Path,
     uefi: Result<&str, impl Display>,
     has: impl Fn(&str) -> bool,
@@ -114,7 +114,7 @@ fn findings(
 mod tests {
     use super::*;
 
-    fn failed_checks(facts: &HostInfo, uefi: Result<&str, &str>, has: bool) -> Vec<(String, CheckState)> {
+    fn failed_checks(facts: &HostCapabilities, uefi: Result<&str, &str>, has: bool) -> Vec<(String, CheckState)> {
         let all = findings(facts, Path::new("/usr/bin/qemu"), uefi, |_| has);
         assert!(all.iter().all(|view| view.state != CheckState::Ok || view.todo.is_empty()), "{all:?}");
         all.into_iter().filter(|view| view.state != CheckState::Ok).map(|view| (view.what, view.state)).collect()
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn missing_host_features_are_reported() {
-        let bare = HostInfo::default().with_missing(FENCE, "VMs with network cards cannot run here");
+        let bare = HostCapabilities::default().with_missing(FENCE, "VMs with network cards cannot run here");
         let lacks = failed_checks(&bare, Err("there is no UEFI firmware"), false);
         for needed in ["QEMU", "guests", "finding devices"] {
             assert!(lacks.contains(&(needed.to_owned(), CheckState::Missing)), "{needed}: {lacks:?}");
@@ -134,8 +134,9 @@ mod tests {
 
     #[test]
     fn complete_host_passes_all_checks() {
-        let kvm = HostInfo { qemu: "QEMU 10.0.2".into(), accelerator: "kvm".into(), ..HostInfo::default() };
-        let complete = HostInfo { bridges: vec!["br0".into()], ..kvm };
+        let kvm =
+            HostCapabilities { qemu: "QEMU 10.0.2".into(), accelerator: "kvm".into(), ..HostCapabilities::default() };
+        let complete = HostCapabilities { bridges: vec!["br0".into()], ..kvm };
         assert_eq!(failed_checks(&complete, Ok("2022.11"), true), []);
     }
 }

@@ -1,8 +1,8 @@
 //! Detects this host's capabilities once, at daemon startup.
 
-use pollux_agent::platform::VmPlatform;
+use pollux_agent::platform::HostHypervisorBackend;
 use pollux_net::rtnl_lock_offload;
-use pollux_state::{feature_level::LEVEL, node::HostInfo};
+use pollux_state::{feature_level::LEVEL, node::HostCapabilities};
 
 /// Key of the missing feature on a host that cannot fence a guest's frames.
 pub(crate) const FENCE: &str = "fence";
@@ -13,16 +13,16 @@ enum HostNicSupportError {
     #[error(transparent)]
     Fence(#[from] pollux_net::NicFenceAttachError),
     #[error("{}", pollux_wire::rpc_error_codes::error_chain(.0))]
-    Wire(#[from] pollux_net::TapWireSetupError),
+    Wire(#[from] pollux_net::QemuTapWireSetupError),
 }
 
 /// Probes the host. Values that cannot be determined stay empty, with a log message.
-pub(crate) async fn gather(host: &dyn VmPlatform, authority: bool) -> HostInfo {
+pub(crate) async fn gather(host: &dyn HostHypervisorBackend, authority: bool) -> HostCapabilities {
     let bridges = rtnl_lock_offload::run(pollux_net::bridges).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot list the bridges of this host");
         Vec::new()
     });
-    let mut facts = HostInfo { bridges, ..common() };
+    let mut facts = HostCapabilities { bridges, ..common() };
     if let Err(error) = probe_nic_support().await {
         tracing::warn!(%error, "VMs with NICs cannot run here");
         facts = facts.with_missing(FENCE, &format!("VMs with NICs cannot run here: {error}"));
@@ -37,24 +37,24 @@ pub(crate) async fn gather(host: &dyn VmPlatform, authority: bool) -> HostInfo {
 /// Tests the kernel fence and a wire, leaving nothing behind.
 async fn probe_nic_support() -> Result<(), HostNicSupportError> {
     pollux_net::KernelNicFence::preflight().await?;
-    let wire = pollux_net::QemuTapWire::open(true).await?;
+    let wire = pollux_net::NicPortQemuEndpoint::open(true).await?;
     rtnl_lock_offload::run(move || drop(wire)).await;
     Ok(())
 }
 
 /// Host info of a witness, without the features that only guests need.
-pub(crate) fn for_witness() -> HostInfo {
+pub(crate) fn for_witness() -> HostCapabilities {
     common().with_ca_key(false).with_level(LEVEL)
 }
 
 /// The host info that every node reports.
-fn common() -> HostInfo {
-    HostInfo {
+fn common() -> HostCapabilities {
+    HostCapabilities {
         version: env!("CARGO_PKG_VERSION").into(),
         kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
         memory_mib: memory_mib(),
         processors: std::thread::available_parallelism().map_or(1, |count| u32::try_from(count.get()).unwrap_or(1)),
-        ..HostInfo::default()
+        ..HostCapabilities::default()
     }
 }
 

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use pollux_link::{JoinToken, PeerRole, RpcErrorReply, csr_public_key};
+use pollux_link::{JoinToken, PeerMembershipRole, RpcErrorReply, csr_public_key};
 use pollux_raft::ProposeError;
-use pollux_state::{Command, JoinTokenRefusal, Outcome, Proposal, Refusal, UnixMs, node::Node};
+use pollux_state::{ApplyOutcome, Command, JoinTokenRefusal, Proposal, Refusal, UnixMs, node::Node};
 use pollux_state_dir::bootstrap::key_hash;
 use pollux_wire::{
     join::{JoinReply, JoinRequest},
     rpc_error_codes,
 };
 
-use crate::daemon::DaemonContext;
+use crate::daemon_context::DaemonContext;
 
 /// Time limit for the cluster's decision, in milliseconds.
 const DECIDE_MS_MAX: u64 = 8_000;
@@ -19,8 +19,8 @@ const DECIDE_MS_MAX: u64 = 8_000;
 const CATCH_UP_MS_MAX: u64 = 2_000;
 
 /// The role for a node's certificate. It comes only from the cluster state, which took it from the token.
-pub(crate) fn role_of(node: &Node) -> PeerRole {
-    if node.witness { PeerRole::Witness } else { PeerRole::Member }
+pub(crate) fn role_of(node: &Node) -> PeerMembershipRole {
+    if node.witness { PeerMembershipRole::Witness } else { PeerMembershipRole::Member }
 }
 
 /// Admits a node. `at` is the time by the clock of the node that made the token.
@@ -45,7 +45,7 @@ pub(crate) async fn admit(
     let applied = applied.map_err(|error| propose_error_to_fault(&error))?;
     let index = applied.index;
     let outcome = applied.outcome.into_result().map_err(|refusal| refusal_to_fault(&refusal))?;
-    let Outcome::Joined(node) = outcome else {
+    let ApplyOutcome::Joined(node) = outcome else {
         return Err(RpcErrorReply::internal(format!("unexpected outcome of a join: {outcome:?}")));
     };
     // The leader may have answered before this node has applied the entry.

@@ -5,8 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_api::{ApiError, ErrorCode, Lost, ReleaseVm, RemoveNode, RemovedView, VmView};
-use pollux_raft::{LivenessVerdict, LostLogEntries, NodeRemovalNotice};
+use pollux_api::{ApiError, ErrorCode, LostHostDeclaration, ReleaseLostVmRequest, RemoveNode, RemovedView, VmView};
+use pollux_raft::{LivenessVerdict, LostLogEntries, OwnNodeRemovalEvidence};
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId},
@@ -19,7 +19,7 @@ use pollux_state_dir::dir::{self, NodeConfigFile, StateDir};
 
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, proposal, submit},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     error::DaemonRunError,
     name_list_format::format_names,
     name_lookup::{find_node, find_vm},
@@ -31,7 +31,7 @@ use crate::{
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
 
 impl DaemonApiService {
-    pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseVm) -> Result<VmView, ApiError> {
+    pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseLostVmRequest) -> Result<VmView, ApiError> {
         let vm = find_vm(&*self.state().await, name)?.id;
         let expect = Generation(request.generation);
         self.propose(Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: request.operator })).await?;
@@ -89,11 +89,11 @@ impl DaemonApiService {
         &self,
         state: &ClusterState,
         node: NodeId,
-        lost: Lost,
+        lost: LostHostDeclaration,
         last: &Command,
         view: &mut RemovedView,
     ) -> Result<(), ApiError> {
-        let Lost { operator, vms: expected, give_up_data } = lost;
+        let LostHostDeclaration { operator, vms: expected, give_up_data } = lost;
         let owned: Vec<&Vm> =
             state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node)).collect();
         if let Some(changed) = owned.iter().find(|vm| expected.get(&vm.spec.name) != Some(&vm.generation.0)) {
@@ -224,8 +224,8 @@ fn with_step_count(mut error: ApiError, done: usize, steps: usize) -> ApiError {
 pub(crate) async fn wait_removed(daemon: &Arc<DaemonContext>) -> DaemonRunError {
     let name = daemon.identity.name().to_owned();
     let how = match daemon.consensus.wait_for_removal().await {
-        NodeRemovalNotice::Committed => "the cluster decided it".to_owned(),
-        NodeRemovalNotice::RejectedByPeer(by) => format!("another node refuses it ({by})"),
+        OwnNodeRemovalEvidence::Committed => "the cluster decided it".to_owned(),
+        OwnNodeRemovalEvidence::RejectedByPeer(by) => format!("another node refuses it ({by})"),
     };
     tracing::error!(node = name, how, "this node was removed from the cluster; stopping its VMs and this daemon");
     DaemonRunError::Removed { name, how }

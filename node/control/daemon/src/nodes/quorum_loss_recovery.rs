@@ -20,7 +20,7 @@ use std::{
 
 use pollux_agent::{IdGenerator, host_ms};
 use pollux_link::{
-    ClusterCa, ClusterCaError, EndpointBindError, NodeIdentityError, NodeTlsIdentity, PeerAddress, PeerRole,
+    ClusterCa, ClusterCaError, EndpointBindError, NodeIdentityError, NodeTlsIdentity, PeerAddress, PeerMembershipRole,
     QuicEndpoint, QuicEndpointOptions,
 };
 use pollux_raft::{
@@ -35,12 +35,12 @@ use pollux_state::{
 };
 use pollux_state_dir::{
     bootstrap::key_hash,
+    cluster_identity_switch,
     dir::{self, NodeConfigFile, StateDir, StateDirError},
     disaster_recovery_plan::{
         DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
         SurvivorRejoinReport,
     },
-    identity_replacement,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -171,7 +171,7 @@ impl OfflineRecoveryNode {
             return Err(ClusterRecoveryError::NoNode(path.to_owned()));
         }
         let lock = dir.lock()?;
-        identity_replacement::finish(&dir)?;
+        cluster_identity_switch::finish(&dir)?;
         let node: NodeConfigFile = dir::read_json(&dir.node_file())?;
         let identity = NodeTlsIdentity::load(&dir.identity())?;
         let known = node.log.as_deref().and_then(|log| log.parse().ok());
@@ -338,14 +338,14 @@ pub async fn recover(
     let authority = ClusterCa::create(cluster)?;
     let survive = here.state().nodes.values().filter(|node| !lost.contains(&node.name));
     // The founder holds the new CA's key, which only members may: a witness becomes one.
-    let role = |node: &Node| if node.id == me { PeerRole::Member } else { role_of(node) };
+    let role = |node: &Node| if node.id == me { PeerMembershipRole::Member } else { role_of(node) };
     let identities = survive.map(|node| authority.identity(node.id, &node.name, role(node)));
     let identities: Vec<NodeTlsIdentity> = identities.collect::<Result<_, _>>()?;
     let keys = identities.iter().map(|identity| (identity.node(), key_hash(identity.public_key()))).collect();
     let recovery = QuorumRecovery { cluster, founder: me, keys, operator: operator.to_owned(), at: host_ms() };
     let state = here.state().recover(place, &recovery)?;
 
-    let staged = identity_replacement::begin(&here.dir)?;
+    let staged = cluster_identity_switch::begin(&here.dir)?;
     authority.save(&staged.authority())?;
     let survivors = StateDir::create(&here.dir.survivors())?;
     let mut files = BTreeMap::new();
@@ -369,8 +369,8 @@ pub async fn recover(
     }
     let log = quorum_loss_recovery::write(&staged.log(), &state, place, (me, here.node.listen))?;
     let node = NodeConfigFile { log: Some(log.to_string()), ..new_node_file(&here.node, &here.identity) };
-    let former = identity_replacement::commit(&here.dir, &here.identity, node)?;
-    identity_replacement::finish(&here.dir)?;
+    let former = cluster_identity_switch::commit(&here.dir, &here.identity, node)?;
+    cluster_identity_switch::finish(&here.dir)?;
     Ok(DisasterRecoveryReport {
         cluster: cluster.to_string(),
         node: plan.node.clone(),
@@ -435,11 +435,11 @@ pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, Cl
         Err(ClusterRecoveryError::Dir(StateDirError::InUse(_))) => (dir::read_json(&dir.node_file())?, None),
         Err(error) => return Err(error),
     };
-    let staged = identity_replacement::begin(&dir)?;
+    let staged = cluster_identity_switch::begin(&dir)?;
     identity.save(&staged.identity())?;
-    let former = identity_replacement::commit(&dir, &own, new_node_file(&node, &own))?;
+    let former = cluster_identity_switch::commit(&dir, &own, new_node_file(&node, &own))?;
     if lock.is_some() {
-        identity_replacement::finish(&dir)?;
+        cluster_identity_switch::finish(&dir)?;
     }
     // The file holds a private key, and is no longer needed.
     if let Err(error) = dir::ignore_not_found(fs::remove_file(file)) {

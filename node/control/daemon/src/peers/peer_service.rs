@@ -22,7 +22,7 @@ use pollux_wire::{
 };
 
 use crate::{
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     nodes::{clock_skew, join_admission},
     peers::rpc_handlers,
     vms::{console, screen},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pollux_agent::VmNetworkWarnings;
-use pollux_api::{ApiError, FaultView, FaultWay, FaultyStorage, Obstacle, RejectionCounts, VerificationView};
+use pollux_api::{ApiError, FaultView, FaultWay, Obstacle, RejectionCounts, StorageFaultTarget, VerificationView};
 use pollux_pools::{PoolUsage, ReplicaComparisonSummary};
 use pollux_replication::lockstep_forecast::EpochForecast;
 use pollux_state::{
@@ -132,9 +132,9 @@ rpcs! {
     /// The latest usage of the host and its guests.
     Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again;
     /// The last hour of usage of a guest, or else of the host.
-    Past(vm: Option<VmId>) -> Vec<pollux_api::Usage>, RPC_MS_MAX, Again;
+    Past(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again;
     /// Snapshots the disks of a running VM.
-    Snapshot(taking: SnapshotRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
+    Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// Notifies a guest that its volume has grown.
     Grow(vm: VmId, volume: VolumeId) -> Result<(), RemoteError>, GROW_MS_MAX, Again;
     /// Preserve the current content of this replica for the snapshot of that moment.
@@ -146,9 +146,9 @@ rpcs! {
     /// Whether the node has retained memory of this VM and, if so, can reach its owner.
     Remnant(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
     /// Injects a fault if it commits. Responds just before it takes effect.
-    Inject(order: FaultRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
+    Inject(order: InjectFaultRpcRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
     /// Checks whether a fault could be injected.
-    CanBreak(order: FaultRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
+    CanBreak(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
 }
 
 /// A hotplug operation.
@@ -165,7 +165,7 @@ pub(crate) enum HotplugAction {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct VmRuntimeStatus {
-    pub(crate) runtime: Option<pollux_api::Runtime>,
+    pub(crate) runtime: Option<pollux_api::VmRunStateView>,
     pub(crate) progress: Option<pollux_api::ProgressView>,
     /// Why the guest is stalled although it may run.
     pub(crate) trouble: Option<String>,
@@ -180,7 +180,7 @@ pub(crate) struct VmRuntimeStatus {
     /// The number of omitted addresses.
     pub(crate) more_addresses: u64,
     /// The progress of comparing its secondary's copy.
-    pub(crate) comparison: Option<pollux_api::ComparisonView>,
+    pub(crate) comparison: Option<pollux_api::MemoryVerifyProgressView>,
     /// It has lost its secondary, and that is not committed yet.
     pub(crate) output_held: bool,
     /// Its lockstep overhead.
@@ -217,7 +217,7 @@ impl fmt::Debug for CaKey {
 
 /// A fault to inject into a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FaultRequest {
+pub(crate) struct InjectFaultRpcRequest {
     /// The permission that the caller has seen.
     pub(crate) permission: OpId,
     pub(crate) kind: FaultKind,
@@ -230,14 +230,14 @@ pub(crate) struct FaultRequest {
     pub(crate) way: FaultWay,
     pub(crate) delay_ms: u32,
     pub(crate) loss_percent: u8,
-    pub(crate) storage: FaultyStorage,
+    pub(crate) storage: StorageFaultTarget,
     pub(crate) ahead_ms: i64,
     pub(crate) restarted_by_caller: bool,
 }
 
 /// The volumes to snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct SnapshotRequest {
+pub(crate) struct SnapshotVolumesRpcRequest {
     pub(crate) vm: Option<VmId>,
     pub(crate) volumes: Vec<VolumeId>,
     pub(crate) label: String,

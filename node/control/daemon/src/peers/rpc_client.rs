@@ -23,15 +23,16 @@ use pollux_wire::{
 use tokio::time::Instant;
 
 use crate::{
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::rpc::{
-        FaultRequest, HotplugAction, RpcMethod, RpcRequest, RpcRetryPolicy, SnapshotOutcome, SnapshotRequest, ask,
+        HotplugAction, InjectFaultRpcRequest, RpcMethod, RpcRequest, RpcRetryPolicy, SnapshotOutcome,
+        SnapshotVolumesRpcRequest, ask,
     },
 };
 
 /// The failure of an RPC to the node that runs a VM.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RpcError {
+pub(crate) enum VmOwnerRpcError {
     #[error("the node that runs the VM does not respond")]
     NoResponse,
     #[error(transparent)]
@@ -52,8 +53,8 @@ pub(crate) async fn query_owner<T, Q: RpcMethod<Response = Result<T, RemoteError
     daemon: &DaemonContext,
     node: NodeId,
     request: Q,
-) -> Result<T, RpcError> {
-    Ok(query(daemon, node, request).await.ok_or(RpcError::NoResponse)??)
+) -> Result<T, VmOwnerRpcError> {
+    Ok(query(daemon, node, request).await.ok_or(VmOwnerRpcError::NoResponse)??)
 }
 
 /// Fetches a guest's console output from `node`, starting at offset `from`.
@@ -81,7 +82,7 @@ pub(crate) async fn command<Q: RpcMethod<Response = Result<(), RemoteError>>>(
     request: Q,
     what: &str,
 ) -> Result<(), ApiError> {
-    let hints = RpcErrorHints {
+    let hints = RpcNoResponseErrorTexts {
         what,
         if_unreachable: "if that node is dead, the secondary takes over automatically; see `pollux vm list`",
         if_no_response: "see `pollux vm list` for the current state",
@@ -101,14 +102,14 @@ pub(crate) async fn ca_key_command<Q: RpcMethod<Response = Result<(), RemoteErro
     what: &str,
 ) -> Result<(), ApiError> {
     let todo = "check with `pollux node list` that the node is alive, and try again";
-    let hints = RpcErrorHints { what, if_unreachable: todo, if_no_response: todo };
+    let hints = RpcNoResponseErrorTexts { what, if_unreachable: todo, if_no_response: todo };
     let result = execute(daemon, node, request, hints).await?;
     result
         .map_err(|RemoteError(reason)| ApiError::new(ErrorCode::FailedPrecondition, reason).node(daemon.name_of(node)))
 }
 
 /// Texts for the error shown if a command gets no response.
-struct RpcErrorHints<'a> {
+struct RpcNoResponseErrorTexts<'a> {
     /// The action, completing "was asked to".
     what: &'a str,
     /// The remedy if the node was not reached.
@@ -122,7 +123,7 @@ async fn execute<Q: RpcMethod>(
     daemon: &DaemonContext,
     node: NodeId,
     request: Q,
-    RpcErrorHints { what, if_unreachable, if_no_response }: RpcErrorHints<'_>,
+    RpcNoResponseErrorTexts { what, if_unreachable, if_no_response }: RpcNoResponseErrorTexts<'_>,
 ) -> Result<Q::Response, ApiError> {
     let node_name = daemon.name_of(node);
     let response = send(daemon, node, request.into_request()).await.map_err(|failure| match failure {
@@ -148,7 +149,7 @@ pub(crate) async fn add_pool(
     name: String,
     path: String,
 ) -> Result<(PoolId, u64), ApiError> {
-    let hints = RpcErrorHints {
+    let hints = RpcNoResponseErrorTexts {
         what: &format!("add pool {}:{name}", daemon.name_of(node)),
         if_unreachable: "a pool can only be added by its own node; check with `pollux node list` that the node is alive",
         if_no_response: "check with `pollux pool list` whether the pool exists; repeating the request does no harm",
@@ -163,7 +164,7 @@ pub(crate) async fn verify(
     volume: VolumeId,
     repair: bool,
 ) -> Result<VerificationView, ApiError> {
-    let hints = RpcErrorHints {
+    let hints = RpcNoResponseErrorTexts {
         what: "compare the replicas",
         if_unreachable: "only the node that writes to a volume can compare its replicas; check with `pollux node list` that it is alive",
         if_no_response: "repeat the request; it is refused if the comparison is already running",
@@ -172,7 +173,12 @@ pub(crate) async fn verify(
 }
 
 /// Has `node` notify a guest that its volume has grown.
-pub(crate) async fn grow(daemon: &DaemonContext, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), RpcError> {
+pub(crate) async fn grow(
+    daemon: &DaemonContext,
+    node: NodeId,
+    vm: VmId,
+    volume: VolumeId,
+) -> Result<(), VmOwnerRpcError> {
     let response = send(daemon, node, ask::Grow(vm, volume).into_request()).await?;
     Ok(serde_json::from_slice::<<ask::Grow as RpcMethod>::Response>(&response)??)
 }
@@ -185,7 +191,7 @@ pub(crate) async fn hotplug(
     device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
-    let hints = RpcErrorHints {
+    let hints = RpcNoResponseErrorTexts {
         what: if action == HotplugAction::Add { "plug it in" } else { "unplug it" },
         if_unreachable: "the VM runs there; check with `pollux node list` that the node is alive",
         if_no_response: "see `pollux vm show` for what the VM has now",
@@ -201,9 +207,9 @@ pub(crate) async fn hotplug(
 pub(crate) async fn take_snapshot(
     daemon: &DaemonContext,
     node: NodeId,
-    request: SnapshotRequest,
+    request: SnapshotVolumesRpcRequest,
 ) -> Result<SnapshotOutcome, ApiError> {
-    let hints = RpcErrorHints {
+    let hints = RpcNoResponseErrorTexts {
         what: "take the snapshot",
         if_unreachable: "the VM runs there; check with `pollux node list` that the node is alive",
         if_no_response: "see `pollux snapshot list`; delete a snapshot that is not usable",
@@ -213,8 +219,12 @@ pub(crate) async fn take_snapshot(
 
 /// Injects a fault into `node`. Its response is authoritative: if it is the leader, others learn of the fault only
 /// after an election.
-pub(crate) async fn inject(daemon: &DaemonContext, node: NodeId, fault: FaultRequest) -> Result<FaultView, ApiError> {
-    let hints = RpcErrorHints {
+pub(crate) async fn inject(
+    daemon: &DaemonContext,
+    node: NodeId,
+    fault: InjectFaultRpcRequest,
+) -> Result<FaultView, ApiError> {
+    let hints = RpcNoResponseErrorTexts {
         what: "inject a fault",
         if_unreachable: "nothing was done; check with `pollux node list` that the node is alive",
         if_no_response: "check with `pollux chaos list` whether the fault has begun; it expires automatically",

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use pollux_agent::{VmNetworkWarnings, VmRequestError};
 use pollux_api::UserView;
 use pollux_http::caller;
-use pollux_link::{PeerAddress, PeerRole, RpcErrorReply};
+use pollux_link::{PeerAddress, PeerMembershipRole, RpcErrorReply};
 use pollux_pools::NodeStorage;
 use pollux_raft::LinearizableReadError;
 use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
@@ -23,7 +23,7 @@ use pollux_wire::{
 use crate::{
     access::https_ca,
     chaos,
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     nodes::ca_key_replication,
     peers::rpc::{GuestProblems, HotplugAction, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
     snapshots, storage, views,
@@ -54,7 +54,7 @@ enum RpcHandlerError {
 /// Handles an RPC from a peer whose certificate has `role`.
 pub(crate) async fn handle_peer_rpc(
     daemon: &DaemonContext,
-    role: PeerRole,
+    role: PeerMembershipRole,
     method: u16,
     body: &[u8],
 ) -> Result<Bytes, RpcErrorReply> {
@@ -67,7 +67,7 @@ pub(crate) async fn handle_peer_rpc(
         read.map_err(|error| RpcErrorReply { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
     let uses_ca_key = matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_));
-    if role != PeerRole::Member && uses_ca_key {
+    if role != PeerMembershipRole::Member && uses_ca_key {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
     }
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
@@ -176,7 +176,7 @@ fn local_problems(daemon: &DaemonContext) -> GuestProblems {
 
 fn is_output_held(daemon: &DaemonContext, vm: VmId) -> bool {
     let status = daemon.vms().and_then(|vms| vms.status(vm));
-    status.is_some_and(|status| status.activity == pollux_vm::VmActivity::OutputHeld)
+    status.is_some_and(|status| status.activity == pollux_vm::VmRoleActivityKind::OutputHeld)
 }
 
 /// How lockstep stalls a local guest, if it does.

@@ -12,13 +12,13 @@ use std::{
     time::Duration,
 };
 
-use pollux_agent::GuestQuiesceGuard;
+use pollux_agent::TimedGuestPauseGuard;
 use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
 use pollux_disk::{DiskOp, perform};
 use pollux_http::caller::with_caller;
-use pollux_pools::{HeldVolume, NodeStorage};
+use pollux_pools::{HeldIdleVolume, NodeStorage};
 use pollux_state::{
-    ClusterState, Outcome, VolumeCommand,
+    ApplyOutcome, ClusterState, VolumeCommand,
     feature_level::BACKGROUND_CLONES_SINCE,
     frozen_reason_texts::is_pool_full,
     id::{Generation, ReplicaId, VolumeId},
@@ -28,9 +28,9 @@ use tokio::time::Instant;
 
 use crate::{
     api_helpers::{hold_error, propose, starting_error},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::{
-        rpc::{SnapshotOutcome, SnapshotRequest, ask},
+        rpc::{SnapshotOutcome, SnapshotVolumesRpcRequest, ask},
         rpc_client,
     },
     storage::discard_volumes,
@@ -50,14 +50,17 @@ type SnapshotSources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
 
 /// Snapshots volumes that this node writes to, or unused ones. Continues if the caller goes away, because held volumes
 /// must be released.
-pub(crate) async fn take(daemon: &DaemonContext, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+pub(crate) async fn take(
+    daemon: &DaemonContext,
+    request: SnapshotVolumesRpcRequest,
+) -> Result<SnapshotOutcome, ApiError> {
     let (volumes, here) =
         (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
     let taken = volumes.run_detached(with_caller(Box::pin(async move { take_local(&here, request).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
-async fn take_local(daemon: &DaemonContext, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+async fn take_local(daemon: &DaemonContext, request: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError> {
     let (vms, volumes) = (daemon.vms().ok_or_else(starting_error)?, daemon.volumes().ok_or_else(starting_error)?);
     let (mut pause, mut held) = (None, Vec::new());
     match request.vm {
@@ -70,7 +73,7 @@ async fn take_local(daemon: &DaemonContext, request: SnapshotRequest) -> Result<
         None => held = hold(volumes, &request.volumes).await?,
     }
     let (mut made, mut taken) = (Vec::new(), SnapshotOutcome::default());
-    let generations: Vec<Generation> = held.iter().map(HeldVolume::generation).collect();
+    let generations: Vec<Generation> = held.iter().map(HeldIdleVolume::generation).collect();
     let steps = async {
         let (state, moment) = (daemon.applied(), daemon.wall.now());
         let mut sources = sources(&state, volumes, &request, &generations)?;
@@ -99,7 +102,7 @@ async fn take_local(daemon: &DaemonContext, request: SnapshotRequest) -> Result<
 }
 
 /// Lets the guest run again. Fails if it has done so already, because its pause took too long.
-async fn resume(pause: Option<GuestQuiesceGuard>, taken: &mut SnapshotOutcome) -> Result<(), ApiError> {
+async fn resume(pause: Option<TimedGuestPauseGuard>, taken: &mut SnapshotOutcome) -> Result<(), ApiError> {
     let Some(pause) = pause else { return Ok(()) };
     if !pause.is_paused() {
         return Err(ApiError::new(ErrorCode::Timeout, "the nodes did not respond while the guest was paused")
@@ -110,7 +113,7 @@ async fn resume(pause: Option<GuestQuiesceGuard>, taken: &mut SnapshotOutcome) -
     Ok(())
 }
 
-async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldVolume>, ApiError> {
+async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldIdleVolume>, ApiError> {
     let mut held = Vec::new();
     for id in ids {
         match volumes.hold(*id, VolumeHoldPurpose::Snapshot).await {
@@ -136,7 +139,7 @@ async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldVolume>
     Ok(held)
 }
 
-async fn release(held: Vec<HeldVolume>) {
+async fn release(held: Vec<HeldIdleVolume>) {
     for volume in held {
         if let Err(error) = volume.release(true).await {
             tracing::warn!(%error, "a volume of which a snapshot was taken could not be released");
@@ -148,7 +151,7 @@ async fn release(held: Vec<HeldVolume>) {
 fn sources(
     state: &ClusterState,
     volumes: &NodeStorage,
-    request: &SnapshotRequest,
+    request: &SnapshotVolumesRpcRequest,
     held: &[Generation],
 ) -> Result<SnapshotSources, ApiError> {
     let mut all = SnapshotSources::new();
@@ -202,7 +205,7 @@ async fn pin(
 /// Commits the snapshots and adds them to `made`.
 async fn propose_snapshots(
     daemon: &DaemonContext,
-    request: &SnapshotRequest,
+    request: &SnapshotVolumesRpcRequest,
     sources: SnapshotSources,
     moment: u64,
     made: &mut Vec<VolumeId>,
@@ -210,7 +213,7 @@ async fn propose_snapshots(
     for (volume, (expect, sources)) in sources {
         let command = VolumeCommand::Snapshot { volume, expect, label: request.label.clone(), sources, moment };
         let (outcome, _) = propose(daemon, daemon.minter().next_id(), command.into()).await?;
-        let Outcome::VolumeCreated(snapshot) = outcome else {
+        let ApplyOutcome::VolumeCreated(snapshot) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a snapshot: {outcome:?}")));
         };
         made.push(snapshot);

@@ -13,12 +13,12 @@ use pollux_state::{
 };
 
 use super::{
-    nvram::{FIRMWARE, NvramKind, NvramVolume, TPM},
+    nvram::{FIRMWARE, NvramKind, PlannedNvramVolume, TPM},
     views,
 };
 use crate::{
     api_helpers::{DownNodes, dry_run_commands},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
 };
 
 /// The steps that abandon a node's data, and their effects.
@@ -47,19 +47,19 @@ pub(crate) enum DataLossStep {
     /// An entry for the log.
     Propose(Box<Command>),
     /// A VM gets an empty volume for its firmware or its TPM. The old one stays until a later step.
-    ReplaceNvram(NvramReplacement),
+    ReplaceNvram(LostNvramReplacement),
 }
 
 #[derive(Debug)]
-pub(crate) struct NvramReplacement {
+pub(crate) struct LostNvramReplacement {
     /// The volume that has to be created.
-    pub(crate) volume: NvramVolume,
+    pub(crate) volume: PlannedNvramVolume,
     vm: VmId,
     /// Its other volumes.
     disks: Vec<AttachedDisk>,
 }
 
-impl NvramReplacement {
+impl LostNvramReplacement {
     /// Attaches the `created` volume to the VM.
     pub(crate) fn command(&self, created: Vec<AttachedDisk>) -> Command {
         let disks = Some(self.disks.iter().cloned().chain(created).collect());
@@ -95,7 +95,7 @@ pub(crate) fn plan_data_loss(
     };
     let mut lost: Vec<(bool, bool, bool, VolumeId)> = only_on(&state, node).map(order).collect();
     lost.sort_unstable();
-    let mut planner = DataLossPlanner { daemon, node, operator, down, state, plan: DataLossPlan::default() };
+    let mut planner = AbandonLostDataPlanner { daemon, node, operator, down, state, plan: DataLossPlan::default() };
     for (.., id) in lost {
         planner.abandon_volume(id)?;
     }
@@ -103,7 +103,7 @@ pub(crate) fn plan_data_loss(
 }
 
 /// The steps so far.
-struct DataLossPlanner<'a> {
+struct AbandonLostDataPlanner<'a> {
     daemon: &'a DaemonContext,
     /// The lost node.
     node: NodeId,
@@ -114,7 +114,7 @@ struct DataLossPlanner<'a> {
     plan: DataLossPlan,
 }
 
-impl DataLossPlanner<'_> {
+impl AbandonLostDataPlanner<'_> {
     fn step(&mut self, command: impl Into<Command>) -> Result<(), ApiError> {
         let command = command.into();
         self.state = dry_run_commands(self.daemon, &self.state, [&command])?;
@@ -124,11 +124,11 @@ impl DataLossPlanner<'_> {
 
     /// Gives the VM an empty volume in place of `lost`.
     fn replace_nvram(&mut self, vm: &Vm, kind: NvramKind, lost: VolumeId) -> Result<(), ApiError> {
-        let volume = NvramVolume::replacement(kind, &self.state, &vm.spec, self.down)?;
+        let volume = PlannedNvramVolume::replacement(kind, &self.state, &vm.spec, self.down)?;
         let tried = dry_run_commands(self.daemon, &self.state, [&volume.create()])?;
         let created = volume.disk_in(&tried).into_iter().collect();
         let disks = vm.spec.disks.iter().filter(|disk| disk.volume != lost).cloned().collect();
-        let replacement = NvramReplacement { volume, vm: vm.id, disks };
+        let replacement = LostNvramReplacement { volume, vm: vm.id, disks };
         self.state = dry_run_commands(self.daemon, &tried, [&replacement.command(created)])?;
         self.plan.steps.push(DataLossStep::ReplaceNvram(replacement));
         let renewed = if kind == FIRMWARE { &mut self.plan.new_firmware } else { &mut self.plan.new_tpm };

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use pollux_state::id::VolumeId;
 use tokio::time::{sleep, timeout};
 
-use crate::{daemon::DaemonContext, peers::rpc_client};
+use crate::{daemon_context::DaemonContext, peers::rpc_client};
 
 /// Time for which the request waits, and for which this daemon keeps trying.
 const WAIT: Duration = Duration::from_secs(9);

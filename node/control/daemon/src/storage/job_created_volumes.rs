@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use pollux_api::ErrorKind;
 use pollux_state::{ClusterState, Command, VolumeCommand, id::VolumeId};
 
-use crate::{api_helpers::propose, daemon::DaemonContext};
+use crate::{api_helpers::propose, daemon_context::DaemonContext};
 
 /// Attempts to delete such a volume.
 const DELETE_ATTEMPTS: u32 = 10;

@@ -6,7 +6,7 @@ use pollux_state::id::VolumeId;
 use pollux_volume::VolumeStatus;
 
 use crate::{
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 

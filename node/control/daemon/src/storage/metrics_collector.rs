@@ -9,7 +9,7 @@ use pollux_state::ClusterState;
 use super::{local_usage, local_volume_status, views};
 use crate::{
     api_helpers::DownNodes,
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     metrics::{HEALTHS, MetricsSample, PoolMetricsSample, VolumeMetricsSample},
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{DiskMoveView, Obstacle, Storage};
+use pollux_api::{MigrationStorageMode, MigrationVolumePlanView, Obstacle};
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
@@ -13,7 +13,7 @@ use pollux_state::{
 };
 
 use super::usage_on;
-use crate::daemon::DaemonContext;
+use crate::daemon_context::DaemonContext;
 
 /// The reason why no pool of the target node can be chosen.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ enum TargetPoolError {
 /// The user's options for the volumes of a migrating VM.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StorageMigrationOptions {
-    pub(crate) storage: Storage,
+    pub(crate) storage: MigrationStorageMode,
     /// The pool at the target.
     pub(crate) pool: Option<String>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct StorageMigrationOptions {
 #[derive(Debug, Default)]
 pub(crate) struct StorageMigrationPlan {
     pub(crate) migrations: Vec<VolumeMigratingWithVm>,
-    pub(crate) disks: Vec<DiskMoveView>,
+    pub(crate) disks: Vec<MigrationVolumePlanView>,
     pub(crate) blockers: Vec<Obstacle>,
 }
 
@@ -93,7 +93,7 @@ async fn plan_volumes(
     let mut plan = StorageMigrationPlan::default();
     for it in volumes {
         let place = |pool: PoolId| Some(state.pool_location(pool));
-        let mut view = DiskMoveView { volume: it.name.clone(), from: None, to: None, copy_bytes: None };
+        let mut view = MigrationVolumePlanView { volume: it.name.clone(), from: None, to: None, copy_bytes: None };
         match choose_action(state, it, source, to, options) {
             Ok(VolumeMigrationAction::AlreadyAtTarget(pool)) => view.to = place(pool),
             Ok(VolumeMigrationAction::Remote) => {}
@@ -169,13 +169,13 @@ fn choose_action(
         (&it.name, |node: NodeId| it.replicas.keys().find(|id| state.node_of_replica(it, **id) == Some(node)));
     let (target, source) = (state.name_of(to).unwrap_or("the target"), state.name_of(from).unwrap_or("the source"));
     let blocker = |reason: String| Obstacle::new("storage", reason);
-    if options.storage == Storage::FromAfar {
+    if options.storage == MigrationStorageMode::FromAfar {
         return Ok(VolumeMigrationAction::Remote);
     }
     let there: Vec<ReplicaId> =
         it.replicas.keys().copied().filter(|id| state.node_of_replica(it, *id) == Some(to)).collect();
     if let Some(in_sync) = there.iter().find(|id| it.set.contains(id)) {
-        let stays = on(from).filter(|_| options.storage == Storage::With);
+        let stays = on(from).filter(|_| options.storage == MigrationStorageMode::With);
         if let Some(stays) = stays.map(|id| state.replica_location(it, *id)) {
             return Err(blocker(format!(
                 "volume {name} is already on {target}, and its replica in {stays} would stay on {source}; migrate \
@@ -191,7 +191,7 @@ fn choose_action(
              use it over the network with --from-afar"
         )));
     }
-    if options.storage == Storage::ComputeOnly {
+    if options.storage == MigrationStorageMode::ComputeOnly {
         return Err(blocker(format!(
             "volume {name} has no replica on {target}; remove --compute-only to copy it there first, or use it over the \
              network with --from-afar"
@@ -248,7 +248,7 @@ mod tests {
         state
     }
 
-    fn options_with(storage: Storage) -> StorageMigrationOptions {
+    fn options_with(storage: MigrationStorageMode) -> StorageMigrationOptions {
         StorageMigrationOptions { storage, pool: None }
     }
 
@@ -260,18 +260,20 @@ mod tests {
     #[test]
     fn only_volumes_missing_at_the_target_migrate() {
         use VolumeMigrationAction::{AlreadyAtTarget, Migrate, Remote};
-        let (auto, fast) = (options_with(Storage::Auto), PoolId(3));
+        let (auto, fast) = (options_with(MigrationStorageMode::Auto), PoolId(3));
         assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(AlreadyAtTarget(fast)));
         assert_eq!(action_for(&volume(&[1, 2], &[2, 1]), &auto), Ok(Migrate(ReplicaId(1), fast)), "the source's");
         assert_eq!(action_for(&volume(&[2], &[2]), &auto), Ok(Migrate(ReplicaId(2), fast)), "or else the authority");
         let slow = StorageMigrationOptions { pool: Some("slow".into()), ..auto };
         assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(Migrate(ReplicaId(1), PoolId(4))));
-        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)), Ok(Remote));
+        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(MigrationStorageMode::FromAfar)), Ok(Remote));
     }
 
     #[test]
     fn blockers_come_with_advice() {
-        let [auto, compute_only, with] = [Storage::Auto, Storage::ComputeOnly, Storage::With].map(options_with);
+        let [auto, compute_only, with] =
+            [MigrationStorageMode::Auto, MigrationStorageMode::ComputeOnly, MigrationStorageMode::With]
+                .map(options_with);
         let assert_blocked = |it: &Volume, options: &StorageMigrationOptions, words: &[&str]| {
             let reason = action_for(it, options).expect_err("it is blocked").what;
             assert!(words.iter().all(|word| reason.contains(word)), "{reason} says {words:?}");
@@ -306,7 +308,7 @@ mod tests {
         let planned = |usage: &[PoolUsage]| {
             let migrations =
                 vec![VolumeMigratingWithVm { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 }];
-            let view = DiskMoveView { volume: "data".into(), from: None, to: None, copy_bytes: None };
+            let view = MigrationVolumePlanView { volume: "data".into(), from: None, to: None, copy_bytes: None };
             let mut plan = StorageMigrationPlan { migrations, disks: vec![view], blockers: Vec::new() };
             plan.check_space(&state, usage);
             plan

@@ -24,9 +24,9 @@ use std::{
 };
 
 use pollux_api::{
-    AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ErrorCode, ExportVolume,
-    GrowVolume, ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView,
-    UploadView, VerificationView, VerifyVolume, VolumeView,
+    AddPool, AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ExportVolume, GrowVolume,
+    ImportExportJobView, ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView,
+    ReserveUploadRequest, UploadedFileView, VerificationView, VerifyVolume, VolumeView,
 };
 use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
@@ -208,32 +208,32 @@ impl Storage for DaemonApiService {
         self.volume(name).await
     }
 
-    async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
+    async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<ImportExportJobView, ApiError> {
         let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
         self.0.uploads.discard_on_error(paths, self.import(name, request).await).await
     }
 
-    async fn begin_upload(&self, request: BeginUpload) -> Result<UploadView, ApiError> {
+    async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
         crate::api_helpers::reject_on_witness(&self.0, "import a file")?;
         let daemon = self.0.clone();
         transfers::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
     }
 
-    async fn install_vm(&self, request: InstallVm) -> Result<TransferView, ApiError> {
+    async fn install_vm(&self, request: InstallVm) -> Result<ImportExportJobView, ApiError> {
         let paths = request.discs.clone();
         self.0.uploads.discard_on_error(paths, Box::pin(self.create_with_installer(request)).await).await
     }
 
-    async fn import_vm(&self, request: ImportVm) -> Result<TransferView, ApiError> {
+    async fn import_vm(&self, request: ImportVm) -> Result<ImportExportJobView, ApiError> {
         let paths = [&request.image.path].into_iter().chain(&request.seed).cloned().collect();
         self.0.uploads.discard_on_error(paths, Box::pin(self.create_from_image(request)).await).await
     }
 
-    async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<TransferView, ApiError> {
+    async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<ImportExportJobView, ApiError> {
         self.export(name, request).await
     }
 
-    async fn transfer(&self, id: &str) -> Result<TransferView, ApiError> {
+    async fn transfer(&self, id: &str) -> Result<ImportExportJobView, ApiError> {
         id.parse().ok().and_then(|id| self.0.transfers.find(id)).ok_or_else(|| {
             ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
                 .todo("a restart of the daemon ends its transfers; start the transfer again")

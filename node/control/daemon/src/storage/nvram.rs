@@ -3,7 +3,7 @@
 
 use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{
-    ClusterState, Command, Outcome,
+    ApplyOutcome, ClusterState, Command,
     id::{PoolId, ReplicaId, VolumeId},
     validation::check_name,
     vm::{AttachedDisk, DiskRole, VmSpec},
@@ -39,13 +39,13 @@ pub(crate) const TPM: NvramKind =
 
 /// An NVRAM volume to be created.
 #[derive(Debug, Clone)]
-pub(crate) struct NvramVolume {
+pub(crate) struct PlannedNvramVolume {
     pub(crate) kind: NvramKind,
     pub(crate) name: String,
     pools: Vec<PoolId>,
 }
 
-impl NvramVolume {
+impl PlannedNvramVolume {
     /// A VM's first such volume, with the default name.
     pub(crate) fn new(kind: NvramKind, state: &ClusterState, vm: &VmSpec, down: &DownNodes) -> Result<Self, ApiError> {
         let NvramKind { suffix, content, option, .. } = kind;
@@ -134,7 +134,7 @@ impl DaemonApiService {
     /// Creates the volumes, then proposes the `command` that gives them to the VM. If a step is refused, they are deleted again.
     pub(crate) async fn propose_with_nvram(
         &self,
-        nvram: &[NvramVolume],
+        nvram: &[PlannedNvramVolume],
         command: impl FnOnce(Vec<AttachedDisk>) -> Command + Send,
     ) -> Result<(), ApiError> {
         let mut created = Vec::new();
@@ -159,18 +159,19 @@ impl DaemonApiService {
     pub(crate) fn simulate_with(
         &self,
         state: &ClusterState,
-        nvram: &[NvramVolume],
+        nvram: &[PlannedNvramVolume],
         command: impl FnOnce(Vec<AttachedDisk>) -> Command,
     ) -> Result<ClusterState, ApiError> {
         if nvram.is_empty() {
             return dry_run_commands(&self.0, state, [&command(Vec::new())]);
         }
-        let state = dry_run_commands(&self.0, state, &nvram.iter().map(NvramVolume::create).collect::<Vec<_>>())?;
+        let state =
+            dry_run_commands(&self.0, state, &nvram.iter().map(PlannedNvramVolume::create).collect::<Vec<_>>())?;
         let disks = nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect();
         dry_run_commands(&self.0, &state, [&command(disks)])
     }
 
-    async fn create_nvram(&self, nvram: &NvramVolume) -> Result<AttachedDisk, ApiError> {
+    async fn create_nvram(&self, nvram: &PlannedNvramVolume) -> Result<AttachedDisk, ApiError> {
         let (name, NvramKind { role, option, .. }) = (&nvram.name, nvram.kind);
         let created = self.propose(nvram.create()).await.map_err(|error| {
             // It may be unknown if the volume was created.
@@ -180,7 +181,7 @@ impl DaemonApiService {
             let todo = if error.todo.is_empty() { and } else { format!("{}; {and}", error.todo) };
             error.todo(todo)
         })?;
-        let (_, Outcome::VolumeCreated(volume)) = created else {
+        let (_, ApplyOutcome::VolumeCreated(volume)) = created else {
             return Err(ApiError::internal("unexpected outcome of creating a volume"));
         };
         Ok(AttachedDisk { volume, role })
@@ -188,7 +189,7 @@ impl DaemonApiService {
 }
 
 /// The specification of a VM with these volumes, for checks of its needs before they exist.
-pub(crate) fn with_nvram(spec: &VmSpec, nvram: &[NvramVolume]) -> VmSpec {
+pub(crate) fn with_nvram(spec: &VmSpec, nvram: &[PlannedNvramVolume]) -> VmSpec {
     let mut spec = spec.clone();
     // The checks do not depend on the ids.
     let ids = (0..=u64::MAX).rev().map(VolumeId);

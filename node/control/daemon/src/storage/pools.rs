@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 use pollux_api::{ApiError, ErrorCode};
 use pollux_disk::PoolDirectoryError;
 use pollux_state::{
-    ClusterState, Command, Outcome,
+    ApplyOutcome, ClusterState, Command,
     id::{NodeId, OpId, PoolId},
     limits::POOL_PATH_MAX,
     validation::check_name,
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     api_helpers::{READ_MS_MAX, propose, refusal_error, starting_error},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     name_lookup::find_host,
     peers::{rpc::ask, rpc_client},
 };
@@ -97,7 +97,7 @@ pub(crate) async fn add_local_pool(
         None => Command::AddPool { name: name.clone(), path },
     };
     match propose(daemon, op, command).await {
-        Ok((Outcome::PoolAdded(pool), index)) => Ok((pool, index)),
+        Ok((ApplyOutcome::PoolAdded(pool), index)) => Ok((pool, index)),
         other => {
             // If the pool was added after all, it is remounted once that is applied.
             tokio::task::spawn_blocking(move || volumes.unclaim(&name));

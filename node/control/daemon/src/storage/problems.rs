@@ -155,7 +155,7 @@ mod tests {
 
     use pollux_state::{
         id::{Incarnation, NodeId, Owner, PoolId},
-        volume::VolumeHold,
+        volume::OfflineVolumeHold,
     };
 
     use super::*;
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn interrupted_import_is_reported() {
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
-        let holder = Some(VolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
+        let holder = Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
         let half = Volume { incomplete: true, holder, ..mirrored_volume().1 };
         let problem = problem_of(&half, &[]).expect("that incarnation has ended");
         assert!(problem.what.contains("never finished") && problem.todo.contains("volume delete data"), "{problem:?}");

@@ -19,7 +19,7 @@ use pollux_volume::{ReplicaComparison, ReplicaMismatch};
 use super::find_volume;
 use crate::{
     api_helpers::{DaemonApiService, reject_on_witness, starting_error},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     name_lookup::find_node,
     peers::{rpc::ask, rpc_client},
 };

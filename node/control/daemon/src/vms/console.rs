@@ -36,7 +36,7 @@ use tokio_util::codec::FramedWrite;
 
 use crate::{
     api_helpers::{reject_on_witness, starting_error},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
 };
 
 /// Bytes buffered between the task that serves a console and the one that speaks to the client.

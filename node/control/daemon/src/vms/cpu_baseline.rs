@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_state::{ClusterState, feature_level::LONG_CPUS_SINCE, node::HostInfo};
+use pollux_state::{ClusterState, feature_level::LONG_CPUS_SINCE, node::HostCapabilities};
 
 /// The newest machine type that Pollux was tested with, as the version of the QEMU that introduced it. QEMU drops a
 /// machine type six years after its introduction.
@@ -38,15 +38,15 @@ pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String
 }
 
 /// The CPU mitigation flags that all hosts have.
-fn mitigation_flags<'a>(hosts: impl Iterator<Item = &'a HostInfo>) -> String {
-    let flags_of = |host: &'a HostInfo| host.cpu_mitigations().collect::<BTreeSet<_>>();
+fn mitigation_flags<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>) -> String {
+    let flags_of = |host: &'a HostCapabilities| host.cpu_mitigations().collect::<BTreeSet<_>>();
     let common = hosts.filter(|host| !host.qemu.is_empty()).map(flags_of).reduce(|all, one| &all & &one);
     common.unwrap_or_default().iter().flat_map(|flag| [",+", flag]).collect()
 }
 
-fn choose<'a>(hosts: impl Iterator<Item = &'a HostInfo>, machine: String, cpu: String) -> (String, String) {
+fn choose<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>, machine: String, cpu: String) -> (String, String) {
     // Hosts that can run VMs.
-    let hosts: Vec<&HostInfo> = hosts.filter(|host| !host.qemu.is_empty()).collect();
+    let hosts: Vec<&HostCapabilities> = hosts.filter(|host| !host.qemu.is_empty()).collect();
     let machine = if machine.is_empty() {
         let common = hosts.iter().filter_map(|host| version(&host.qemu)).min().unwrap_or(OLDEST);
         let (major, minor) = common.clamp(OLDEST, NEWEST);
@@ -81,9 +81,9 @@ mod tests {
 
     fn choice(nodes: &[(&str, u8)], machine: &str, cpu: &str) -> (String, String) {
         let host = |(qemu, level): &(&str, u8)| {
-            HostInfo { qemu: (*qemu).into(), ..HostInfo::default() }.with_x86_64_level(*level)
+            HostCapabilities { qemu: (*qemu).into(), ..HostCapabilities::default() }.with_x86_64_level(*level)
         };
-        let hosts: Vec<HostInfo> = nodes.iter().map(host).collect();
+        let hosts: Vec<HostCapabilities> = nodes.iter().map(host).collect();
         choose(hosts.iter(), machine.into(), cpu.into())
     }
 
@@ -106,11 +106,15 @@ mod tests {
     #[test]
     fn mitigations_are_those_common_to_all_hosts() {
         let host = |flags: &[&str]| {
-            HostInfo { qemu: "10.0.2".into(), ..HostInfo::default() }.with_cpu("GenuineIntel", "6-85-7", flags)
+            HostCapabilities { qemu: "10.0.2".into(), ..HostCapabilities::default() }.with_cpu(
+                "GenuineIntel",
+                "6-85-7",
+                flags,
+            )
         };
-        let hosts = [host(&["md-clear", "pcid", "ssbd"]), host(&["pcid", "ssbd"]), HostInfo::default()];
+        let hosts = [host(&["md-clear", "pcid", "ssbd"]), host(&["pcid", "ssbd"]), HostCapabilities::default()];
         assert_eq!(mitigation_flags(hosts.iter()), ",+pcid,+ssbd");
-        let emulated = HostInfo { qemu: "10.0.2".into(), ..HostInfo::default() };
+        let emulated = HostCapabilities { qemu: "10.0.2".into(), ..HostCapabilities::default() };
         assert_eq!(mitigation_flags([&hosts[0], &emulated].into_iter()), "");
     }
 
@@ -126,7 +130,8 @@ mod tests {
     #[test]
     fn graphical_cpu_avoids_avx2_only_under_emulation() {
         for (accelerator, cpu, level) in [("tcg", "graphical", 0), ("kvm", "graphical", 1), ("tcg", "", 1)] {
-            let host = HostInfo { qemu: "10.0.2".into(), accelerator: accelerator.into(), ..Default::default() };
+            let host =
+                HostCapabilities { qemu: "10.0.2".into(), accelerator: accelerator.into(), ..Default::default() };
             assert_eq!(choose([host.with_x86_64_level(3)].iter(), String::new(), cpu.into()).1, LEVELS[level].1);
         }
     }

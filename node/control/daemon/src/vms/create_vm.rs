@@ -1,6 +1,6 @@
 //! VM creation. A request is fully validated before anything is created.
 
-use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, PlaceVm, ProtectVm, VmView};
+use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, SetVmAffinity, SetVmProtectionRequest, VmView};
 use pollux_http::Cluster as _;
 use pollux_leader::LeaderContext as _;
 use pollux_state::{
@@ -17,7 +17,7 @@ use crate::{
     peers::{rpc::ask, rpc_client},
     storage::{
         find_volume,
-        nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
+        nvram::{FIRMWARE, PlannedNvramVolume, TPM, check_nvram_options, with_nvram},
     },
     vms::{
         cpu_baseline,
@@ -34,10 +34,10 @@ const GUEST_AGENT_LEVEL: u32 = 2;
 pub(crate) struct ValidatedNewVm {
     spec: VmSpec,
     /// The volumes that have to be created for its firmware and its TPM.
-    pub(crate) nvram: Vec<NvramVolume>,
+    pub(crate) nvram: Vec<PlannedNvramVolume>,
     home: NodeId,
     desired: DesiredVmState,
-    affinity: PlaceVm,
+    affinity: SetVmAffinity,
     protection: pollux_api::Protection,
     /// The cluster state with the new VM.
     pub(crate) result: Box<ClusterState>,
@@ -75,8 +75,10 @@ impl DaemonApiService {
         check_nvram_options(&name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
         let spec = self.build_spec(state, request)?;
         let lacks = [(FIRMWARE, uefi && spec.firmware().is_none()), (TPM, tpm && spec.tpm().is_none())];
-        let nvram =
-            lacks.into_iter().filter(|(_, lacks)| *lacks).map(|(kind, _)| NvramVolume::new(kind, state, &spec, &down));
+        let nvram = lacks
+            .into_iter()
+            .filter(|(_, lacks)| *lacks)
+            .map(|(kind, _)| PlannedNvramVolume::new(kind, state, &spec, &down));
         let nvram = nvram.collect::<Result<Vec<_>, _>>()?;
         let full_spec = with_nvram(&spec, &nvram);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
@@ -130,10 +132,10 @@ impl DaemonApiService {
     pub(crate) async fn apply_vm_policy(
         &self,
         name: &str,
-        affinity: PlaceVm,
+        affinity: SetVmAffinity,
         protection: pollux_api::Protection,
     ) -> Result<VmView, ApiError> {
-        if affinity != PlaceVm::default() {
+        if affinity != SetVmAffinity::default() {
             let placed = async {
                 let state = self.applied();
                 let (vm, placement) = (find_vm(&state, name)?.id, scheduling::placement(&state, affinity)?);
@@ -147,11 +149,13 @@ impl DaemonApiService {
         if protection == pollux_api::Protection::None {
             return self.vm_view_by_name(name).await;
         }
-        self.protect_vm(name, ProtectVm { protection, ..ProtectVm::default() }).await.map_err(|mut error| {
-            error.message = format!("VM {name} was created, but is not protected: {}", error.message);
-            let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
-            error.vm(name).todo(format!("try again with `pollux vm protect {name} {kind}`"))
-        })
+        self.protect_vm(name, SetVmProtectionRequest { protection, ..SetVmProtectionRequest::default() }).await.map_err(
+            |mut error| {
+                error.message = format!("VM {name} was created, but is not protected: {}", error.message);
+                let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
+                error.vm(name).todo(format!("try again with `pollux vm protect {name} {kind}`"))
+            },
+        )
     }
 
     /// Chooses the home if the request names none. Another node replaces the local one only if it confirms that it can

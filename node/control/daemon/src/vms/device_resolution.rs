@@ -14,8 +14,8 @@ use crate::{
     name_lookup::find_vm,
     storage::find_volume,
     vms::{
-        definition::{definition, plan, setting_changes},
         hotplug::{check_nic_on_hosts, device_command, uses_hotplug},
+        revisions_and_dry_runs::{definition, plan, setting_changes},
     },
 };
 

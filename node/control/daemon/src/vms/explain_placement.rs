@@ -1,6 +1,6 @@
 //! Explains a VM's placement and what rules out other nodes (`pollux vm why`), from events and live checks.
 
-use pollux_api::{Obstacle, PlaceView, Problem, ProblemCode};
+use pollux_api::{Obstacle, PlacementCandidateView, Problem, ProblemCode};
 use pollux_state::{
     ClusterState,
     event::ClusterEvent,
@@ -19,7 +19,10 @@ use crate::{
 const PHASE: &str = "phase";
 
 /// Checks whether the VM could run on each node. Also returns why it cannot migrate at all now.
-pub(crate) async fn candidates(checker: MigrationPreflightChecker<'_>, vm: &Vm) -> (Vec<PlaceView>, Option<String>) {
+pub(crate) async fn candidates(
+    checker: MigrationPreflightChecker<'_>,
+    vm: &Vm,
+) -> (Vec<PlacementCandidateView>, Option<String>) {
     let (state, down) = (checker.state, &down_nodes(checker.health.as_ref()));
     // A running VM's volumes are in use, and matter only where they are migrated to.
     let about: &[_] = if vm.phase.owner().is_some() { &[Together, Memory] } else { &[Together, Memory, Volume] };
@@ -30,7 +33,7 @@ pub(crate) async fn candidates(checker: MigrationPreflightChecker<'_>, vm: &Vm) 
         let (of_vm, of_node): (Vec<_>, Vec<_>) = found.into_iter().partition(|blocker| blocker.about == PHASE);
         (candidate_view(vm, node, of_node), of_vm)
     });
-    let mut checks: Vec<(PlaceView, Vec<Obstacle>)> = futures::future::join_all(checks).await;
+    let mut checks: Vec<(PlacementCandidateView, Vec<Obstacle>)> = futures::future::join_all(checks).await;
     checks.sort_by(|(a, _), (b, _)| a.node.cmp(&b.node));
     // The owner's blocker is that the VM is already there. A stopped VM is started, not migrated.
     let stopped = matches!(vm.phase, VmOwnershipPhase::Stopped { .. });
@@ -39,9 +42,15 @@ pub(crate) async fn candidates(checker: MigrationPreflightChecker<'_>, vm: &Vm) 
     (checks.into_iter().map(|(candidate, _)| candidate).collect(), held)
 }
 
-fn candidate_view(vm: &Vm, node: &Node, obstacles: Vec<Obstacle>) -> PlaceView {
+fn candidate_view(vm: &Vm, node: &Node, obstacles: Vec<Obstacle>) -> PlacementCandidateView {
     let here = vm.phase.owner().is_some_and(|owner| owner.node == node.id);
-    PlaceView { node: node.name.clone(), here, home: vm.home == node.id, fits: obstacles.is_empty(), obstacles }
+    PlacementCandidateView {
+        node: node.name.clone(),
+        here,
+        home: vm.home == node.id,
+        fits: obstacles.is_empty(),
+        obstacles,
+    }
 }
 
 /// The events about a VM, oldest first.

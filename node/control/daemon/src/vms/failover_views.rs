@@ -1,12 +1,12 @@
 //! API views of the most recent failovers.
 
-use pollux_api::{FailoverView, FailoversView};
+use pollux_api::{FailoverView, LastFailoversView};
 use pollux_state::failover_history::{CompletedFailover, FailoverHistory};
 
 use crate::views::ApiViewBuilder;
 
 impl ApiViewBuilder<'_> {
-    pub(crate) fn failovers(&self) -> FailoversView {
+    pub(crate) fn failovers(&self) -> LastFailoversView {
         let FailoverHistory { lockstep, restart, outages: _ } = &self.state.failovers;
         let view = |failover: &CompletedFailover| {
             let CompletedFailover { vm, from, to, at, parts } = failover;
@@ -22,6 +22,6 @@ impl ApiViewBuilder<'_> {
                 heard_ms: parts.heard_ms,
             }
         };
-        FailoversView { lockstep: lockstep.as_ref().map(view), restart: restart.as_ref().map(view) }
+        LastFailoversView { lockstep: lockstep.as_ref().map(view), restart: restart.as_ref().map(view) }
     }
 }

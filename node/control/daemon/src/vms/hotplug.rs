@@ -16,7 +16,7 @@ use pollux_state::{
 
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, propose, starting_error, wait_applied},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::{
         rpc::{HotplugAction, ask},
         rpc_client,

@@ -3,7 +3,9 @@
 //! Some checks use the cluster state. Those that depend on the target host query its daemon.
 
 use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
-use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, ForecastView, Obstacle, TargetView};
+use pollux_api::{
+    ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, MigrationDryRunTargetView, MigrationForecastView, Obstacle,
+};
 use pollux_leader::NodeHealthMap;
 use pollux_raft::{LivenessVerdict, RaftLogHealth};
 use pollux_state::{
@@ -19,7 +21,7 @@ use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
     api_helpers::{DaemonApiService, DownNodes, down_nodes},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     monitoring::problems::lost_host,
     peers::{rpc::ask, rpc_client},
     storage::{self, StorageMigrationOptions},
@@ -119,13 +121,20 @@ impl MigrationPreflightChecker<'_> {
         to: &Node,
         storage_options: &StorageMigrationOptions,
         options: Option<&MigrationOptions>,
-    ) -> TargetView {
+    ) -> MigrationDryRunTargetView {
         let planning = storage::plan(self.daemon, self.state, vm, to.id, storage_options);
         let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
         obstacles.extend(plan.blockers);
         let (node, fits, disks) = (to.name.clone(), obstacles.is_empty(), plan.disks);
-        let mut view =
-            TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
+        let mut view = MigrationDryRunTargetView {
+            node,
+            fits,
+            obstacles,
+            notes: Vec::new(),
+            forecast: None,
+            no_forecast: None,
+            disks,
+        };
         if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
             let what = "it leaves lockstep for this migration, and is unprotected until it has a new secondary";
             view.notes.push(Obstacle::new("protection", what));
@@ -315,7 +324,7 @@ fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
     Some(Obstacle::new("source", format!("{}, which runs the VM, {reason}", from.name)))
 }
 
-fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> ForecastView {
+fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> MigrationForecastView {
     if let Some(bandwidth) = options.bandwidth {
         let copied = bandwidth.saturating_mul(1000) / sample.wire_permille.max(1);
         sample.bytes_per_s = sample.bytes_per_s.min(copied);
@@ -329,7 +338,7 @@ fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> 
         plan.blackout_ms = plan.total_ms;
     }
     let page = PAGE_BYTES as u64;
-    ForecastView {
+    MigrationForecastView {
         converges: plan.stall_reason.is_none(),
         why_not: plan.stall_reason,
         rounds: plan.rounds,
@@ -349,7 +358,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use pollux_raft::NodeHealth;
-    use pollux_state::{UnixMs, id::Incarnation, node::HostInfo};
+    use pollux_state::{UnixMs, id::Incarnation, node::HostCapabilities};
 
     use super::*;
 
@@ -360,7 +369,7 @@ mod tests {
             address: "192.0.2.1:7700".parse().unwrap(),
             key: [0; 32],
             incarnation: Incarnation(1),
-            facts: HostInfo::default(),
+            facts: HostCapabilities::default(),
             joined: UnixMs::default(),
             authority: false,
             labels: Default::default(),

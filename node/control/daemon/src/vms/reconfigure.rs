@@ -1,8 +1,8 @@
 //! API handlers that modify existing VMs and volumes.
 
 use pollux_api::{
-    AcceptReplica, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, PlanDevices,
-    PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
+    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView,
+    PlanDevices, PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
@@ -19,13 +19,14 @@ use crate::{
     peers::rpc::HotplugAction,
     storage::{
         find_replica, find_volume,
-        nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
+        nvram::{FIRMWARE, PlannedNvramVolume, TPM, check_nvram_options, with_nvram},
     },
     vms::{
         cpu_baseline,
-        definition::definition,
         device_resolution::{self, parse_mac},
-        migration_preflight, scheduling,
+        migration_preflight,
+        revisions_and_dry_runs::definition,
+        scheduling,
         spec_conversions::{change_from_api, nic_view},
     },
 };
@@ -90,11 +91,11 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn accept_replica(&self, volume: &str, request: AcceptReplica) -> Result<VolumeView, ApiError> {
+    async fn accept_replica(&self, volume: &str, request: AcceptStaleReplicaRequest) -> Result<VolumeView, ApiError> {
         let state = self.state().await;
         let it = find_volume(&state, volume)?;
         let (id, replica) = (it.id, find_replica(&state, it, &request.from)?);
-        let AcceptReplica { operator, generation, version, .. } = request;
+        let AcceptStaleReplicaRequest { operator, generation, version, .. } = request;
         let expect = Generation(generation);
         self.propose(VolumeCommand::AcceptReplica { volume: id, replica, expect, version, operator }.into()).await?;
         self.volume(volume).await
@@ -139,7 +140,7 @@ pub(crate) struct ValidatedVmUpdate {
     /// The VM's disks afterwards, without `new_nvram`.
     disks: Vec<AttachedDisk>,
     /// The firmware and TPM volumes to create first.
-    new_nvram: Vec<NvramVolume>,
+    new_nvram: Vec<PlannedNvramVolume>,
 }
 
 impl ValidatedVmUpdate {
@@ -172,11 +173,12 @@ impl DaemonApiService {
         let next = current.with_change(change.clone());
         let mut nvram = Vec::new();
         if uefi && next.firmware().is_none() {
-            let make = if current.firmware().is_some() { NvramVolume::replacement } else { NvramVolume::new };
+            let make =
+                if current.firmware().is_some() { PlannedNvramVolume::replacement } else { PlannedNvramVolume::new };
             nvram.push(make(FIRMWARE, state, &next, &self.down().await)?);
         }
         if tpm && next.tpm().is_none() {
-            nvram.push(NvramVolume::new(TPM, state, &next, &self.down().await)?);
+            nvram.push(PlannedNvramVolume::new(TPM, state, &next, &self.down().await)?);
         }
         let full_spec = with_nvram(&next, &nvram);
         // Validate before creating any volume.

@@ -10,7 +10,7 @@ use pollux_state::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     peers::{rpc::ask, rpc_client},
 };
 

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{
-    ApiError, Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, ErrorCode, HealingView, LabelNode,
-    MigrateVm, NodeView, PlaceVm, SetHealing, Subjects, VmView,
+    ApiError, BalanceVmsRequest, DrainNode, DrainPlan, ErrorCode, HealingView, LoadBalancePlanView, MigrateVm,
+    NodeView, PlannedBalanceMigration, SetHaRestartMode, SetNodeLabelsRequest, SetVmAffinity, Subjects,
+    VmDrainPlanView, VmView,
 };
 use pollux_http::{Cluster as _, Hosts};
 use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::SUCCESSORS_SINCE,
-    ha_settings::HaSettings,
+    ha_settings::HaRestartOverrides,
     id::{NodeId, VmId},
     node::{DrainSpec, Node},
     operation::VolumeMigratingWithVm,
@@ -70,7 +71,7 @@ pub(crate) fn initial_home(
 }
 
 /// Replaces the names in a request by the ids in the state.
-pub(crate) fn placement(state: &ClusterState, request: PlaceVm) -> Result<AffinityRules, ApiError> {
+pub(crate) fn placement(state: &ClusterState, request: SetVmAffinity) -> Result<AffinityRules, ApiError> {
     let vms = |names: &[String]| -> Result<BTreeSet<VmId>, ApiError> {
         names.iter().map(|name| find_vm(state, name).map(|vm| vm.id)).collect()
     };
@@ -134,7 +135,7 @@ impl DaemonApiService {
     /// Checks that all VMs of a node except `without` could leave it now.
     async fn check_drainable(&self, name: &str, without: &[String]) -> Result<(), ApiError> {
         let plan = self.drain_plan(name).await?;
-        let stays = |step: &DrainStep| {
+        let stays = |step: &VmDrainPlanView| {
             let reason = step.why_not.as_ref().filter(|_| !without.contains(&step.vm))?;
             Some((step.vm.clone(), format!("VM {}: {reason}", step.vm)))
         };
@@ -177,7 +178,7 @@ impl Hosts for DaemonApiService {
             }
             let (to, why_not) = to.map_or_else(|error| (None, Some(error.message)), |to| (state.name_of(to), None));
             let live = vm.phase.owner().is_some();
-            steps.push(DrainStep { vm: vm.spec.name.clone(), to: to.map(str::to_owned), live, why_not });
+            steps.push(VmDrainPlanView { vm: vm.spec.name.clone(), to: to.map(str::to_owned), live, why_not });
         }
         let fits = steps.iter().all(|step| step.why_not.is_none());
         let dead = !fits && down_nodes(health.as_ref()).contains(&node.id);
@@ -212,31 +213,33 @@ impl Hosts for DaemonApiService {
         self.node(name).await
     }
 
-    async fn label_node(&self, name: &str, request: LabelNode) -> Result<NodeView, ApiError> {
+    async fn label_node(&self, name: &str, request: SetNodeLabelsRequest) -> Result<NodeView, ApiError> {
         let node = find_node(&*self.state().await, name)?.id;
         self.propose(Command::LabelNode { node, labels: request.labels.into_iter().collect() }).await?;
         self.node(name).await
     }
 
-    async fn place_vm(&self, name: &str, request: PlaceVm) -> Result<VmView, ApiError> {
+    async fn place_vm(&self, name: &str, request: SetVmAffinity) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let (vm, placement) = (find_vm(&state, name)?.id, placement(&state, request)?);
         self.propose(VmCommand::Place { vm, placement }.into()).await?;
         self.vm_view_by_name(name).await
     }
 
-    async fn set_healing(&self, request: SetHealing) -> Result<HealingView, ApiError> {
+    async fn set_healing(&self, request: SetHaRestartMode) -> Result<HealingView, ApiError> {
         let now = self.0.wall.now();
         let until = |time: Option<u64>| time.map_or(0, |seconds| now.saturating_add(seconds.saturating_mul(1000)));
-        let healing =
-            HaSettings { paused_until: until(request.pause_s), despite_storm_until: until(request.despite_storm_s) };
+        let healing = HaRestartOverrides {
+            paused_until: until(request.pause_s),
+            despite_storm_until: until(request.despite_storm_s),
+        };
         self.propose(Command::SetHealing { healing }).await?;
         let later = |until: u64| Some(until).filter(|until| *until > now);
         let (paused_until, despite_storm_until) = (later(healing.paused_until), later(healing.despite_storm_until));
         Ok(HealingView { active: paused_until.is_none(), paused_until, despite_storm_until })
     }
 
-    async fn balance(&self, request: Balance) -> Result<BalanceView, ApiError> {
+    async fn balance(&self, request: BalanceVmsRequest) -> Result<LoadBalancePlanView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
         let steps = VmScheduler::new(&state, down_nodes(health.as_ref())).balance(BALANCE_MAX);
         let (named, mut begin) = (|node| state.name_of(node).unwrap_or_default().to_owned(), request.begin as usize);
@@ -252,9 +255,9 @@ impl Hosts for DaemonApiService {
             };
             // The next migration may replace one that failed to start.
             begin += usize::from(why_not.is_some());
-            moves.push(BalanceStep { vm, from, to, operation, why_not });
+            moves.push(PlannedBalanceMigration { vm, from, to, operation, why_not });
         }
-        Ok(BalanceView { moves })
+        Ok(LoadBalancePlanView { moves })
     }
 }
 

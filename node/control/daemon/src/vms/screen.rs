@@ -7,7 +7,7 @@
 //! The daemons exchange [console](pollux_api::console) frames, with framebuffer updates as the output. In the other
 //! direction, each frame is a kind byte and a message for QEMU.
 
-mod frames;
+mod relay_framing;
 mod server;
 mod viewer;
 
@@ -21,9 +21,9 @@ use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use crate::{
     api_helpers::{reject_on_witness, starting_error},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
 };
-use frames::{PIPE_BYTES, ScreenRequest};
+use relay_framing::{PIPE_BYTES, ScreenRequest};
 
 /// Attaches to the screen of a VM, on any node.
 pub(crate) fn open(daemon: &Arc<DaemonContext>, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {

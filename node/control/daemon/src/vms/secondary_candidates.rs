@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, BesideView, ErrorCode, LockstepForecast, LockstepPreflight, Obstacle};
+use pollux_api::{ApiError, ErrorCode, LockstepForecast, LockstepPreflight, Obstacle, SecondaryCandidateView};
 use pollux_replication::{lockstep_forecast::EpochForecast, micros};
 use pollux_state::{
     ClusterState, VmCommand,
@@ -101,12 +101,12 @@ impl DaemonApiService {
         let first = candidates.iter().zip(&found).find(|(_, found)| found.is_empty()).map(|(node, _)| *node);
         let first = first.filter(|_| obstacles.is_empty());
         let nodes = candidates.iter().zip(found);
-        let nodes = nodes.map(|(node, obstacles)| BesideView {
+        let nodes = nodes.map(|(node, obstacles)| SecondaryCandidateView {
             node: node.name.clone(),
             fits: obstacles.is_empty(),
             obstacles,
         });
-        let mut nodes: Vec<BesideView> = nodes.collect();
+        let mut nodes: Vec<SecondaryCandidateView> = nodes.collect();
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
 
         let owner = vm.phase.owner().map(|owner| owner.node);

@@ -1,6 +1,6 @@
 //! Converts a VM's settings between the API and the cluster state. A setting that needs no lookup is handled only here.
 
-use pollux_api::{CreateVm, Firmware, NicView, PlaceVm, SetVm};
+use pollux_api::{CreateVm, Firmware, NicView, SetVm, SetVmAffinity};
 use pollux_state::{
     ClusterState,
     id::{VmId, VolumeId},
@@ -96,8 +96,8 @@ pub(crate) fn nic_view(nic: &Nic) -> NicView {
 }
 
 /// Affinity rules with names instead of ids.
-pub(crate) fn affinity_rules(state: &ClusterState, placement: &AffinityRules) -> PlaceVm {
-    PlaceVm {
+pub(crate) fn affinity_rules(state: &ClusterState, placement: &AffinityRules) -> SetVmAffinity {
+    SetVmAffinity {
         nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
         labels: placement.labels.iter().cloned().collect(),
         apart_from: placement.apart_from.iter().map(|vm| vm_name(state, *vm)).collect(),
@@ -125,32 +125,32 @@ pub(crate) fn protection_to_api(value: Protection) -> pollux_api::Protection {
     }
 }
 
-fn watchdog_from_api(value: pollux_api::Watchdog) -> GuestWatchdogAction {
+fn watchdog_from_api(value: pollux_api::GuestWatchdogAction) -> GuestWatchdogAction {
     match value {
-        pollux_api::Watchdog::None => GuestWatchdogAction::None,
-        pollux_api::Watchdog::Restart => GuestWatchdogAction::Restart,
+        pollux_api::GuestWatchdogAction::None => GuestWatchdogAction::None,
+        pollux_api::GuestWatchdogAction::Restart => GuestWatchdogAction::Restart,
     }
 }
 
-pub(crate) fn watchdog_to_api(value: GuestWatchdogAction) -> pollux_api::Watchdog {
+pub(crate) fn watchdog_to_api(value: GuestWatchdogAction) -> pollux_api::GuestWatchdogAction {
     match value {
-        GuestWatchdogAction::None => pollux_api::Watchdog::None,
-        GuestWatchdogAction::Restart => pollux_api::Watchdog::Restart,
+        GuestWatchdogAction::None => pollux_api::GuestWatchdogAction::None,
+        GuestWatchdogAction::Restart => pollux_api::GuestWatchdogAction::Restart,
     }
 }
 
-fn priority_from_api(value: pollux_api::Priority) -> VmPlacementPriority {
+fn priority_from_api(value: pollux_api::VmPlacementPriority) -> VmPlacementPriority {
     match value {
-        pollux_api::Priority::High => VmPlacementPriority::High,
-        pollux_api::Priority::Normal => VmPlacementPriority::Normal,
-        pollux_api::Priority::Low => VmPlacementPriority::Low,
+        pollux_api::VmPlacementPriority::High => VmPlacementPriority::High,
+        pollux_api::VmPlacementPriority::Normal => VmPlacementPriority::Normal,
+        pollux_api::VmPlacementPriority::Low => VmPlacementPriority::Low,
     }
 }
 
-pub(crate) fn priority_to_api(value: VmPlacementPriority) -> pollux_api::Priority {
+pub(crate) fn priority_to_api(value: VmPlacementPriority) -> pollux_api::VmPlacementPriority {
     match value {
-        VmPlacementPriority::High => pollux_api::Priority::High,
-        VmPlacementPriority::Normal => pollux_api::Priority::Normal,
-        VmPlacementPriority::Low => pollux_api::Priority::Low,
+        VmPlacementPriority::High => pollux_api::VmPlacementPriority::High,
+        VmPlacementPriority::Normal => pollux_api::VmPlacementPriority::Normal,
+        VmPlacementPriority::Low => pollux_api::VmPlacementPriority::Low,
     }
 }

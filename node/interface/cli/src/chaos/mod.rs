@@ -6,7 +6,7 @@ mod run;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use pollux_api::{AbortFaults, AllowFaults, ChaosView, FaultKind, FaultView, InjectFault, PermissionView};
+use pollux_api::{AbortChaosRequest, AllowFaults, ChaosPermissionView, ChaosView, FaultKind, FaultView, InjectFault};
 
 use super::{
     CliContext,
@@ -171,7 +171,7 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosSubcommand) -> Result<(
             return show(*format, &injected, |fault| format!("{}\n", describe_fault(fault)));
         }
         ChaosSubcommand::Abort { operator } => {
-            client.abort_faults(&AbortFaults { operator: operator.unwrap_or_default() }).await?
+            client.abort_faults(&AbortChaosRequest { operator: operator.unwrap_or_default() }).await?
         }
         ChaosSubcommand::List => {
             return show(*format, &client.chaos().await?, |view| format!("{}\n{}", text(view), effects()));
@@ -183,7 +183,7 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosSubcommand) -> Result<(
 fn text(view: &ChaosView) -> String {
     let mut rows = match &view.permission {
         None => vec![("allowed", "no faults".to_owned())],
-        Some(PermissionView { left, until, nodes, operator, faults, .. }) => vec![
+        Some(ChaosPermissionView { left, until, nodes, operator, faults, .. }) => vec![
             ("allowed", format!("{left} more until {}, on {} ({operator})", format_time(*until), nodes.join(", "))),
             ("kinds", faults.iter().copied().map(fault_name).collect::<Vec<_>>().join(", ")),
         ],
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn shows_permission_and_active_fault() {
         assert!(text(&ChaosView::default()).contains("no faults"));
-        let permission = PermissionView {
+        let permission = ChaosPermissionView {
             operator: "ada".into(),
             since: 0,
             until: 1_700_000_000_000,

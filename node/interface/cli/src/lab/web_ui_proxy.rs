@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use parking_lot::Mutex;
-use pollux_api::{AddPool, AddUser, ErrorKind, KeyView, UserRole, WEB_PORT};
+use pollux_api::{AddPool, AddUser, ErrorKind, IssuedUserKeyView, UserRole, WEB_PORT};
 use pollux_http::client::ApiClient;
 use pollux_lab::{Lab, LabDaemonState, LabName, LabNodeStatus};
 use rustix::fs::{FsWord, statfs};
@@ -64,7 +64,7 @@ pub(super) async fn run(format: OutputFormat, verb: LabWebProxyArgs) -> Result<(
     let url = format!("https://{}", listener.local_addr().map_err(failed)?);
     let lab = Lab::open(&name)?;
     let client = lab_client(&lab)?;
-    let KeyView { key, .. } = create_key(&client).await?;
+    let IssuedUserKeyView { key, .. } = create_key(&client).await?;
     add_pools(&lab, &client).await?;
     let last = StickyNode::default();
     let until = Instant::now() + OPEN_TIMEOUT;
@@ -127,7 +127,7 @@ fn is_running(node: &LabNodeStatus) -> bool {
 }
 
 /// A new key for the lab's admin.
-async fn create_key(client: &ApiClient) -> Result<KeyView, CliError> {
+async fn create_key(client: &ApiClient) -> Result<IssuedUserKeyView, CliError> {
     match client.replace_key(USER).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
             Ok(client.add_user(&AddUser { name: USER.into(), role: UserRole::Admin }).await?)

@@ -1,7 +1,10 @@
 //! `pollux node remove`: removes a node permanently.
 
 use clap::Args;
-use pollux_api::{ApiError, ErrorCode, Health, Lost, NodeView, Phase, RemoveNode, RemovedView, VmView, VolumeView};
+use pollux_api::{
+    ApiError, ErrorCode, LostHostDeclaration, NodeHealthView, NodeView, RemoveNode, RemovedView, VmOwnershipPhaseView,
+    VmView, VolumeView,
+};
 
 use crate::{
     CliContext,
@@ -59,7 +62,7 @@ pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<()
     vms.retain(|vm| vm.node.as_ref() == Some(&node.name));
     let seen = vms.iter().map(|vm| (vm.name.clone(), vm.generation)).collect();
     let operator = verb.operator.filter(|_| verb.lost);
-    let lost = operator.map(|operator| Lost { operator, vms: seen, give_up_data: verb.give_up_data });
+    let lost = operator.map(|operator| LostHostDeclaration { operator, vms: seen, give_up_data: verb.give_up_data });
     precheck(&node, &vms, lost.is_some())?;
     let is_there = |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == node.name);
     warn_of_each(client, is_there, VolumeReplicaChange::Remove(&node.name)).await;
@@ -79,7 +82,7 @@ pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<()
 /// Refuses a request that must fail, before the confirmation.
 fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Result<(), ApiError> {
     let name = &node.name;
-    if lost && matches!(node.health, Health::Alive | Health::Suspect) {
+    if lost && matches!(node.health, NodeHealthView::Alive | NodeHealthView::Suspect) {
         let why = format!("node {name} is not lost: its daemon still sends heartbeats");
         let todo = if vms.is_empty() { "remove it without --lost" } else { "migrate its VMs away, or stop them" };
         return Err(ApiError::new(ErrorCode::InvalidNodeState, why).node(&node.name).todo(todo));
@@ -89,10 +92,10 @@ fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Result<(), ApiError>
     }
     let why = format!("node {name} still owns {}", names(vms));
     let todo = match node.health {
-        Health::Alive | Health::Suspect | Health::Unknown => {
+        NodeHealthView::Alive | NodeHealthView::Suspect | NodeHealthView::Unknown => {
             "migrate them away (`pollux vm migrate NAME --to NODE`) or stop them first".to_owned()
         }
-        Health::Down => format!(
+        NodeHealthView::Down => format!(
             "bring {name} back; if its host is permanently lost: `pollux node remove {name} --lost --operator YOU` \
              (read its --help first)"
         ),
@@ -130,8 +133,8 @@ fn data_loss_warning(node: &str, volumes: &[VolumeView]) -> String {
 
 fn names(vms: &[VmView]) -> String {
     let each = vms.iter().map(|vm| match vm.phase {
-        Phase::Arriving => format!("{} (migrating there)", vm.name),
-        Phase::Stopped | Phase::Running | Phase::Moving => vm.name.clone(),
+        VmOwnershipPhaseView::Arriving => format!("{} (migrating there)", vm.name),
+        VmOwnershipPhaseView::Stopped | VmOwnershipPhaseView::Running | VmOwnershipPhaseView::Moving => vm.name.clone(),
     });
     let all = each.collect::<Vec<_>>().join(", ");
     if vms.len() == 1 { format!("VM {all}") } else { format!("VMs {all}") }

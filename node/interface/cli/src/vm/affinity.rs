@@ -1,7 +1,7 @@
 //! `pollux vm place`: a VM's affinity rules.
 
 use clap::Args;
-use pollux_api::{NodeView, PlaceVm, Protection, SetVm, VmView};
+use pollux_api::{NodeView, Protection, SetVm, SetVmAffinity, VmView};
 
 use crate::{
     CliContext,
@@ -34,7 +34,7 @@ pub(crate) struct AffinityArgs {
     together_with: Vec<String>,
 }
 
-impl From<AffinityArgs> for PlaceVm {
+impl From<AffinityArgs> for SetVmAffinity {
     fn from(rules: AffinityArgs) -> Self {
         let AffinityArgs { only_on: nodes, labels, apart_from, together_with } = rules;
         Self { nodes, labels, apart_from, together_with }
@@ -43,7 +43,7 @@ impl From<AffinityArgs> for PlaceVm {
 
 /// Arguments of `vm place`.
 #[derive(Debug, Args)]
-pub(crate) struct VmPlacementArgs {
+pub(crate) struct SetVmAffinityArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
@@ -52,8 +52,8 @@ pub(crate) struct VmPlacementArgs {
     options: crate::dry_run::DryRunAndRevisionArgs,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: VmPlacementArgs) -> Result<(), CliError> {
-    let rules = PlaceVm::from(verb.rules);
+pub(crate) async fn run(context: &CliContext, verb: SetVmAffinityArgs) -> Result<(), CliError> {
+    let rules = SetVmAffinity::from(verb.rules);
     let nodes = context.client.nodes().await.unwrap_or_default();
     if !allows_two_nodes(&rules, &nodes)
         && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != Protection::None)
@@ -74,7 +74,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmPlacementArgs) -> Result<(
 }
 
 /// True if these rules leave a VM two nodes, which any protection needs.
-fn allows_two_nodes(rules: &PlaceVm, nodes: &[NodeView]) -> bool {
+fn allows_two_nodes(rules: &SetVmAffinity, nodes: &[NodeView]) -> bool {
     let is_allowed = |node: &&NodeView| {
         let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
         !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))

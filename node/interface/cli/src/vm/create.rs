@@ -7,8 +7,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, CreateVm, Firmware, PlaceVm, PlanVm, Priority, Protection, SetVm, VmView, Watchdog, size::memory_mib,
-    vm_file::VmSpecFile,
+    CreateNic, CreateVm, Firmware, GuestWatchdogAction, PlanVm, Protection, SetVm, SetVmAffinity, VmPlacementPriority,
+    VmView, size::memory_mib, vm_file::VmSpecFile,
 };
 
 use super::{
@@ -193,7 +193,7 @@ pub(super) enum WatchdogActionArg {
     Restart,
 }
 
-impl From<WatchdogActionArg> for Watchdog {
+impl From<WatchdogActionArg> for GuestWatchdogAction {
     fn from(kind: WatchdogActionArg) -> Self {
         match kind {
             WatchdogActionArg::None => Self::None,
@@ -213,7 +213,7 @@ pub(super) enum VmPriorityArg {
     Low,
 }
 
-impl From<VmPriorityArg> for Priority {
+impl From<VmPriorityArg> for VmPlacementPriority {
     fn from(kind: VmPriorityArg) -> Self {
         match kind {
             VmPriorityArg::High => Self::High,
@@ -328,11 +328,11 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         machine: flags.machine,
         cpu: flags.cpu,
         hotplug: flags.no_hotplug.then_some(false),
-        watchdog: flags.watchdog.map(Watchdog::from),
-        priority: flags.priority.map(Priority::from),
+        watchdog: flags.watchdog.map(GuestWatchdogAction::from),
+        priority: flags.priority.map(VmPlacementPriority::from),
         autostart: flags.no_autostart.then_some(false),
         protection: flags.protect.map(Protection::from),
-        placement: Some(PlaceVm::from(flags.place)).filter(|rules| *rules != PlaceVm::default()),
+        placement: Some(SetVmAffinity::from(flags.place)).filter(|rules| *rules != SetVmAffinity::default()),
     });
     if let (Some(mtu), []) = (flags.mtu, &vm.nics[..]) {
         let error = CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none"));
@@ -395,7 +395,7 @@ mod tests {
     fn affinity_flags_replace_rules_from_file() {
         let rules = |flags| create(flags, "[place]\nlabels = ['ssd']\napart-from = ['db1']").unwrap().placement;
         assert_eq!([rules("").labels, rules("").apart_from], [["ssd"], ["db1"]]);
-        assert_eq!(rules("--only-on n2"), PlaceVm { nodes: vec!["n2".into()], ..PlaceVm::default() });
+        assert_eq!(rules("--only-on n2"), SetVmAffinity { nodes: vec!["n2".into()], ..SetVmAffinity::default() });
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `pollux vm delete`: a VM alone, or with its volumes.
 
 use clap::Args;
-use pollux_api::{ApiError, Desired, ErrorCode, Phase, VmView};
+use pollux_api::{ApiError, Desired, ErrorCode, VmOwnershipPhaseView, VmView};
 use pollux_display::vm::volumes;
 
 use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
@@ -25,7 +25,7 @@ pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), 
         return show(context.format, &context.or_suggest_vm(name, client.delete_vm(name).await).await?, deleted_text);
     }
     let vm = suggest::find_vm(client, name).await?;
-    if (vm.phase, vm.desired) != (Phase::Stopped, Desired::Stopped) {
+    if (vm.phase, vm.desired) != (VmOwnershipPhaseView::Stopped, Desired::Stopped) {
         // A request that must fail is refused before the confirmation.
         let todo = format!("stop it first: `pollux vm stop {name}`");
         return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not stopped"))

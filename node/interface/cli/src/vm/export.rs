@@ -70,7 +70,8 @@ mod tests {
     #[test]
     fn what_is_written_is_read_as_the_same() {
         let next = SetVm { memory_mib: Some(4096), initrd: Some("/boot/\"odd\".img".into()), ..SetVm::default() };
-        let placement = pollux_api::PlaceVm { labels: vec!["ssd".into()], ..pollux_api::PlaceVm::default() };
+        let placement =
+            pollux_api::SetVmAffinity { labels: vec!["ssd".into()], ..pollux_api::SetVmAffinity::default() };
         let vm = VmView { next: Some(next.into()), placement, protection: pollux_api::Protection::Restart, ..web() };
         let file = VmSpecFile::from(legacy_definition(vm));
         let text = file.to_text().unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{ApiError, ErrorCode, FailOverVm, Protection, VmView};
+use pollux_api::{ApiError, ErrorCode, FailoverDrillRequest, Protection, VmView};
 
 use super::{view, wait};
 use crate::{
@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &CliContext, verb: FailoverArgs) -> Result<(), 
         confirm(&format!("The QEMU of VM {name} on {from} will be killed."), "VM", name, "if you are sure")?;
     }
     let from = before.node.clone().unwrap_or_default();
-    let accepted = client.fail_over_vm(name, &FailOverVm { hard: verb.hard }).await?;
+    let accepted = client.fail_over_vm(name, &FailoverDrillRequest { hard: verb.hard }).await?;
     let vm = wait::until_taken_over(client, accepted, &before, verb.hard, verb.timeout).await?;
     let now = vm.node.clone().unwrap_or_default();
     if verb.detach {

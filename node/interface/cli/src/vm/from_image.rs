@@ -7,8 +7,8 @@ use std::{fs, io::Write as _, path::PathBuf};
 
 use clap::Args;
 use pollux_api::{
-    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, TransferView, VmImage, VmView,
-    size::size,
+    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm,
+    NewVmImageSource, VmView, size::size,
 };
 use pollux_http::client::ApiClient;
 
@@ -62,7 +62,7 @@ pub(crate) struct VmFromImageArgs {
 
 /// The image and the cloud-init disk of a new VM, checked as far as this program can.
 pub(crate) struct VmFromImagePlan {
-    image: VmImage,
+    image: NewVmImageSource,
     seed: Option<Vec<u8>>,
 }
 
@@ -71,7 +71,7 @@ impl VmFromImageArgs {
     pub(crate) fn plan(&self, name: &str) -> Result<Option<VmFromImagePlan>, CliError> {
         let Some(image) = &self.image else { return Ok(None) };
         let seed = if self.no_cloud_init { None } else { Some(self.seed(name, image)?) };
-        let image = VmImage {
+        let image = NewVmImageSource {
             path: absolute(image)?,
             format: self.format,
             pools: self.pools.clone(),
@@ -127,7 +127,7 @@ impl VmFromImagePlan {
         let seed = self.seed.as_deref().map(write_temp_file).transpose().map_err(|error| {
             CliError::new(CliExit::Internal, format!("cannot write the disk for cloud-init: {error}"))
         })?;
-        let image = VmImage { path: upload_if_remote(client, self.image.path).await?, ..self.image };
+        let image = NewVmImageSource { path: upload_if_remote(client, self.image.path).await?, ..self.image };
         let mut request = ImportVm { vm, image, seed: None };
         if let Some(seed) = &seed {
             request.seed = Some(upload_if_remote(client, absolute(seed.path())?).await?);
@@ -146,7 +146,7 @@ impl VmFromImagePlan {
 pub(super) async fn wait_for_creation(
     client: &ApiClient,
     name: &str,
-    transfer: TransferView,
+    transfer: ImportExportJobView,
 ) -> Result<VmView, CliError> {
     let Some(error) = follow(client, transfer).await?.error else { return Ok(client.vm(name).await?) };
     // The VM may exist without its protection, or the outcome is unknown.

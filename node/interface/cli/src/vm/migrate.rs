@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use pollux_api::{
-    ApiError, DiskMoveView, ErrorCode, ForecastView, MigrateVm, Preflight, PreflightView, Storage, TargetView,
+    ApiError, ErrorCode, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
+    MigrationVolumePlanView, Preflight, PreflightView,
 };
 use pollux_state::frozen_reason_texts::is_not_converging;
 
@@ -78,12 +79,12 @@ pub(crate) struct MigrateArgs {
 }
 
 impl MigrateArgs {
-    fn storage(&self) -> Storage {
+    fn storage(&self) -> MigrationStorageMode {
         match (self.with_storage, self.compute_only, self.from_afar) {
-            (true, ..) => Storage::With,
-            (_, true, _) => Storage::ComputeOnly,
-            (.., true) => Storage::FromAfar,
-            (false, false, false) => Storage::Auto,
+            (true, ..) => MigrationStorageMode::With,
+            (_, true, _) => MigrationStorageMode::ComputeOnly,
+            (.., true) => MigrationStorageMode::FromAfar,
+            (false, false, false) => MigrationStorageMode::Auto,
         }
     }
 }
@@ -154,7 +155,7 @@ fn target_table(view: &PreflightView) -> String {
     heading + &table(["NODE", "FITS", "WHY NOT"], &[], rows)
 }
 
-fn target_details(view: &PreflightView, target: &TargetView, budget_ms: Option<u32>) -> String {
+fn target_details(view: &PreflightView, target: &MigrationDryRunTargetView, budget_ms: Option<u32>) -> String {
     let from = view.from.as_deref().unwrap_or("nowhere");
     let mut text = format!("VM {} from {from} to {}: dry run, nothing is started\n\n", view.vm, target.node);
     if !target.obstacles.is_empty() {
@@ -180,7 +181,7 @@ fn target_details(view: &PreflightView, target: &TargetView, budget_ms: Option<u
 }
 
 /// Table of the VM's volumes, with the copies that the migration needs.
-fn volume_table(disks: &[DiskMoveView]) -> String {
+fn volume_table(disks: &[MigrationVolumePlanView]) -> String {
     let rows = disks.iter().map(|disk| {
         let what = match (&disk.from, &disk.to) {
             (None, Some(_)) => "none: in sync there".to_owned(),
@@ -195,7 +196,7 @@ fn volume_table(disks: &[DiskMoveView]) -> String {
     table(["VOLUME", "AT TARGET", "COPY"], &[], rows)
 }
 
-fn forecast_text(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) -> String {
+fn forecast_text(forecast: &MigrationForecastView, budget_ms: Option<u32>, volume_bytes: u64) -> String {
     let writes = match forecast.working_set_bytes {
         0 => rate_text(forecast.dirty_bytes_per_s),
         set => format!("{} or more, within {}", rate_text(forecast.dirty_bytes_per_s), bytes(set)),
@@ -243,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_forecast_reads_like_one() {
-        let forecast = ForecastView {
+        let forecast = MigrationForecastView {
             converges: true,
             why_not: None,
             rounds: 3,
@@ -272,7 +273,7 @@ mod tests {
 
     #[test]
     fn what_becomes_of_each_volume_has_a_line() {
-        let disk = |volume: &str, from: Option<&str>, to: Option<&str>, copy_bytes| DiskMoveView {
+        let disk = |volume: &str, from: Option<&str>, to: Option<&str>, copy_bytes| MigrationVolumePlanView {
             volume: volume.into(),
             from: from.map(Into::into),
             to: to.map(Into::into),
@@ -293,7 +294,7 @@ mod tests {
 
     #[test]
     fn every_reason_has_a_line_and_every_node_a_name() {
-        let target = |node: &str, reasons: &[&str]| TargetView {
+        let target = |node: &str, reasons: &[&str]| MigrationDryRunTargetView {
             node: node.into(),
             fits: reasons.is_empty(),
             obstacles: reasons.iter().map(|what| pollux_api::Obstacle::new("memory", *what)).collect(),

@@ -2,7 +2,7 @@
 //! rule 17).
 
 use clap::Args;
-use pollux_api::{ApiError, ErrorCode, Phase, TakeBack, VmView};
+use pollux_api::{ApiError, ErrorCode, TakeBack, VmOwnershipPhaseView, VmView};
 
 use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
@@ -20,7 +20,7 @@ The paused guest resumes on the source if nothing was written to its volumes on 
 
 /// Arguments of `vm takeback`.
 #[derive(Debug, Args)]
-pub(crate) struct MigrationTakebackArgs {
+pub(crate) struct VmTakebackArgs {
     /// Name of the VM.
     name: String,
     /// Your name, as the person who asserts that the target is dead; the cluster records it.
@@ -31,10 +31,10 @@ pub(crate) struct MigrationTakebackArgs {
     yes: bool,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: MigrationTakebackArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: VmTakebackArgs) -> Result<(), CliError> {
     let client = &context.client;
     let vm = suggest::find_vm(client, &verb.name).await?;
-    if vm.phase != Phase::Arriving {
+    if vm.phase != VmOwnershipPhaseView::Arriving {
         let message = format!("VM {} is not arriving from a migration: there is nothing to take back", vm.name);
         let todo = format!("`pollux vm show {}` shows its state", vm.name);
         return Err(ApiError::new(ErrorCode::InvalidVmState, message).vm(&vm.name).todo(todo).into());

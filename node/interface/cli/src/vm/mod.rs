@@ -32,7 +32,7 @@ mod why;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use pollux_api::{ApiError, ErrorKind, Runtime, StartVm, StopVm, VmView};
+use pollux_api::{ApiError, ErrorKind, StartVm, StopVm, VmRunStateView, VmView};
 
 use super::{
     CliContext,
@@ -107,7 +107,7 @@ pub(crate) enum VmSubcommand {
     Migrate(migrate::MigrateArgs),
     /// Set a VM's affinity rules: allowed nodes, and VMs to keep apart or together.
     #[command(after_help = affinity::EXAMPLES)]
-    Place(affinity::VmPlacementArgs),
+    Place(affinity::SetVmAffinityArgs),
     /// Protect a VM against the loss of its host, or end its protection.
     #[command(after_help = protect::EXAMPLES)]
     Protect(protect::ProtectArgs),
@@ -122,7 +122,7 @@ pub(crate) enum VmSubcommand {
     /// Override: return a VM to its migration source when the target died after the switchover. Read the full help
     /// first.
     #[command(long_about = migration_takeback::LONG_HELP)]
-    Takeback(migration_takeback::MigrationTakebackArgs),
+    Takeback(migration_takeback::VmTakebackArgs),
     /// Override: release a VM whose host is permanently lost, so that it can start elsewhere. Read the full help first.
     #[command(long_about = release_from_lost_host::LONG_HELP)]
     Release(release_from_lost_host::ReleaseLostVmArgs),
@@ -200,7 +200,7 @@ async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> 
         return show(context.format, &vm, view::running_text);
     }
     show(context.format, &accepted, |VmView { name, node, runtime, home, .. }| match (node, runtime) {
-        (Some(node), Runtime::Unknown) => {
+        (Some(node), VmRunStateView::Unknown) => {
             format!(
                 "VM {name} should run on {node}, which does not respond; for the remedy see `pollux vm why {name}`\n"
             )

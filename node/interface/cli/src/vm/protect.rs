@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use pollux_api::{LockstepPreflight, Phase, ProtectVm, Protection, SetVm};
+use pollux_api::{LockstepPreflight, Protection, SetVm, SetVmProtectionRequest, VmOwnershipPhaseView};
 use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
@@ -98,9 +98,10 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
         return preflight(context, &verb).await;
     }
     let ProtectArgs { max_latency: max_latency_ms, max_held_back: max_held_back_percent, second_node, .. } = verb;
-    let request = ProtectVm { protection: verb.kind.into(), max_latency_ms, max_held_back_percent, second_node };
+    let request =
+        SetVmProtectionRequest { protection: verb.kind.into(), max_latency_ms, max_held_back_percent, second_node };
     if verb.kind != ProtectionKind::Lockstep
-        && request != (ProtectVm { protection: request.protection, ..ProtectVm::default() })
+        && request != (SetVmProtectionRequest { protection: request.protection, ..SetVmProtectionRequest::default() })
     {
         return Err(CliError::usage("--max-latency, --max-held-back and --second-node only apply to lockstep"));
     }
@@ -111,7 +112,7 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
     if verb.kind == ProtectionKind::None {
         return show(context.format, &accepted, |vm| format!("VM {} is not protected\n", vm.name));
     }
-    let waits = !verb.detach && accepted.phase != Phase::Stopped;
+    let waits = !verb.detach && accepted.phase != VmOwnershipPhaseView::Stopped;
     let vm = if waits { wait::until_protected(client, accepted, verb.timeout).await? } else { accepted };
     show(context.format, &vm, |vm| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
 }
@@ -172,7 +173,7 @@ fn preflight_text(view: &LockstepPreflight) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::{BesideView, LockstepForecast, Obstacle};
+    use pollux_api::{LockstepForecast, Obstacle, SecondaryCandidateView};
 
     use super::*;
 
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_dry_run_names_every_node_and_what_it_would_cost() {
-        let candidate = |node: &str, why: &[&str]| BesideView {
+        let candidate = |node: &str, why: &[&str]| SecondaryCandidateView {
             node: node.into(),
             fits: why.is_empty(),
             obstacles: why.iter().map(|why| Obstacle::new("memory", *why)).collect(),

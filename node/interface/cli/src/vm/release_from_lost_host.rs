@@ -1,7 +1,7 @@
 //! `pollux vm release`: an operator releases a VM whose host is permanently lost (safety rule 17).
 
 use clap::Args;
-use pollux_api::{ApiError, ErrorCode, Phase, ReleaseVm, VmView};
+use pollux_api::{ApiError, ErrorCode, ReleaseLostVmRequest, VmOwnershipPhaseView, VmView};
 
 use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(context: &CliContext, verb: ReleaseLostVmArgs) -> Result
         let todo = format!("`pollux vm start {} --node NODE`", vm.name);
         return Err(ApiError::new(ErrorCode::InvalidVmState, why).vm(&vm.name).todo(todo).into());
     };
-    if vm.phase == Phase::Arriving {
+    if vm.phase == VmOwnershipPhaseView::Arriving {
         let source = vm.peer.as_deref().unwrap_or("its source");
         crate::output::note(&format!(
             "VM {} was handed over to {host}, and {source} still has its paused copy, which `pollux vm takeback` can resume. \
@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &CliContext, verb: ReleaseLostVmArgs) -> Result
     if !verb.yes {
         confirm(&warning(&vm, &host), "VM", &vm.name, "once the host is off")?;
     }
-    let request = ReleaseVm { operator: verb.operator, generation: vm.generation };
+    let request = ReleaseLostVmRequest { operator: verb.operator, generation: vm.generation };
     let vm = client.release_vm(&verb.name, &request).await?;
     show(context.format, &vm, |vm: &VmView| {
         format!("VM {0} is released; next: `pollux vm start {0} --node NODE`, or `pollux vm delete {0}`\n", vm.name)

@@ -5,7 +5,7 @@ mod listener;
 use std::{io, path::PathBuf, time::Duration};
 
 use clap::Args;
-use pollux_api::{ApiError, Desired, ErrorCode, Phase};
+use pollux_api::{ApiError, Desired, ErrorCode, VmOwnershipPhaseView};
 use pollux_vnc::{HeadlessViewer, KeyChord, VncPassword};
 
 use crate::{
@@ -94,10 +94,10 @@ pub(super) async fn run(context: &CliContext, verb: ScreenArgs) -> Result<(), Cl
 async fn ensure_screen_active(context: &CliContext, name: &str) -> Result<(), CliError> {
     let vm = context.client.vm(name).await?;
     let (why, todo) = match (vm.phase, vm.desired) {
-        (Phase::Stopped, Desired::Stopped) => ("is stopped", "start"),
-        (Phase::Stopped, Desired::Running) => ("is not running yet", "why"),
+        (VmOwnershipPhaseView::Stopped, Desired::Stopped) => ("is stopped", "start"),
+        (VmOwnershipPhaseView::Stopped, Desired::Running) => ("is not running yet", "why"),
         _ if !vm.screen => ("gets its screen at its next start", "restart"),
-        _ if vm.runtime == pollux_api::Runtime::Unknown => ("is on a node that does not respond", "why"),
+        _ if vm.runtime == pollux_api::VmRunStateView::Unknown => ("is on a node that does not respond", "why"),
         _ => return Ok(()),
     };
     let todo = format!("run `pollux vm {todo} {name}`");

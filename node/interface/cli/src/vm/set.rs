@@ -3,7 +3,9 @@
 use std::{path::Path, time::Duration};
 
 use clap::Args;
-use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchdog, size::memory_mib};
+use pollux_api::{
+    CreateNic, Firmware, GuestWatchdogAction, RestartVm, SetVm, VmPlacementPriority, VmView, size::memory_mib,
+};
 
 use super::{
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
@@ -36,7 +38,7 @@ pub(crate) struct SetVmArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
-    changes: VmSettingArgs,
+    changes: VmSettingChangeArgs,
     #[command(flatten)]
     options: DryRunAndRevisionArgs,
 }
@@ -44,7 +46,7 @@ pub(crate) struct SetVmArgs {
 /// Possible changes; at least one is needed.
 #[derive(Debug, Default, Args)]
 #[group(required = true, multiple = true)]
-struct VmSettingArgs {
+struct VmSettingChangeArgs {
     /// Guest memory, such as 512M or 2G.
     #[arg(long, value_parser = memory_mib)]
     memory: Option<u64>,
@@ -186,7 +188,7 @@ pub(crate) async fn restart(context: &CliContext, verb: RestartVmArgs) -> Result
     show(context.format, &vm, view::running_text)
 }
 
-fn request(changes: VmSettingArgs) -> Result<SetVm, CliError> {
+fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
     let path = |path: Option<String>, what: &str| match path {
         Some(path) if !path.is_empty() => spec_file::absolute(Path::new(&path), what).map(Some),
         none => Ok(none),
@@ -206,8 +208,8 @@ fn request(changes: VmSettingArgs) -> Result<SetVm, CliError> {
         firmware: changes.firmware.map(Firmware::from),
         firmware_vars: changes.firmware_vars,
         hotplug: changes.hotplug,
-        watchdog: changes.watchdog.map(Watchdog::from),
-        priority: changes.priority.map(Priority::from),
+        watchdog: changes.watchdog.map(GuestWatchdogAction::from),
+        priority: changes.priority.map(VmPlacementPriority::from),
         screen: changes.screen,
         secure_boot: changes.secure_boot,
         tpm: changes.tpm,

@@ -1,6 +1,8 @@
 //! VMs as tables.
 
-use pollux_api::{Desired, Obstacle, Phase, Priority, Protection, VmView, Watchdog};
+use pollux_api::{
+    Desired, GuestWatchdogAction, Obstacle, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
+};
 use pollux_display::vm::{WINDOWS, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
 pub(crate) use pollux_display::vm::{
     location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
@@ -51,7 +53,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
         ("state", state_and_age(vm, now)),
         ("wanted", desired.to_owned()),
         ("node", vm.node.clone().unwrap_or_default()),
-        ("runtime", if vm.phase == Phase::Stopped { "no QEMU" } else { runtime(vm.runtime) }.to_owned()),
+        ("runtime", if vm.phase == VmOwnershipPhaseView::Stopped { "no QEMU" } else { runtime(vm.runtime) }.to_owned()),
         ("home", vm.home.clone()),
         ("generation", vm.generation.to_string()),
     ];
@@ -115,7 +117,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     if !vm.hotplug {
         rows.push(("hotplug", "no: volumes and NICs can only be changed while it is stopped".to_owned()));
     }
-    if vm.watchdog == Watchdog::Restart {
+    if vm.watchdog == GuestWatchdogAction::Restart {
         rows.push(("watchdog", "restart: if its guest hangs, it restarts".to_owned()));
     }
     rows.extend(priority_text(vm).map(|priority| ("priority", priority.to_owned())));
@@ -143,9 +145,9 @@ fn lockstep_rows(vm: &VmView) -> impl Iterator<Item = (&'static str, String)> {
 /// The VM's placement priority, unless it is the default.
 pub(crate) fn priority_text(vm: &VmView) -> Option<&'static str> {
     match vm.priority {
-        Priority::High => Some("high: placed before other VMs"),
-        Priority::Normal => None,
-        Priority::Low => Some("low: placed after all other VMs"),
+        VmPlacementPriority::High => Some("high: placed before other VMs"),
+        VmPlacementPriority::Normal => None,
+        VmPlacementPriority::Low => Some("low: placed after all other VMs"),
     }
 }
 
@@ -167,7 +169,7 @@ pub(crate) fn running_text(vm: &VmView) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use pollux_api::{DiskView, Runtime, SetVm};
+    use pollux_api::{DiskView, SetVm, VmRunStateView};
     pub(crate) use pollux_fixtures::api_views::web;
 
     use super::*;
@@ -178,9 +180,9 @@ pub(crate) mod tests {
     fn a_list_of_vms_tells_what_each_is_doing() {
         let moving = VmView {
             name: "mail".into(),
-            phase: Phase::Moving,
+            phase: VmOwnershipPhaseView::Moving,
             peer: Some("n2".into()),
-            runtime: Runtime::Sending,
+            runtime: VmRunStateView::Sending,
             protection: Protection::Lockstep,
             at_risk: true,
             memory_mib: 2048,
@@ -189,16 +191,16 @@ pub(crate) mod tests {
         let off = VmView {
             name: "database".into(),
             desired: Desired::Stopped,
-            phase: Phase::Stopped,
+            phase: VmOwnershipPhaseView::Stopped,
             node: None,
-            runtime: Runtime::None,
+            runtime: VmRunStateView::None,
             protection: Protection::Restart,
             stop_cause: Some("the guest switched itself off".into()),
             ..web()
         };
         let broken = VmView {
             name: "old".into(),
-            phase: Phase::Stopped,
+            phase: VmOwnershipPhaseView::Stopped,
             node: None,
             failed_starts: 3,
             stop_cause: Some("no kernel at /boot/none".into()),
@@ -251,8 +253,13 @@ pub(crate) mod tests {
 
     #[test]
     fn non_default_watchdog_and_priority_are_shown() {
-        let next = SetVm { watchdog: Some(Watchdog::None), ..SetVm::default() };
-        let vm = VmView { watchdog: Watchdog::Restart, priority: Priority::High, next: Some(next.into()), ..web() };
+        let next = SetVm { watchdog: Some(GuestWatchdogAction::None), ..SetVm::default() };
+        let vm = VmView {
+            watchdog: GuestWatchdogAction::Restart,
+            priority: VmPlacementPriority::High,
+            next: Some(next.into()),
+            ..web()
+        };
         let text = vm_details(&vm, NOW);
         assert!(text.contains("watchdog    restart: if its guest hangs, it restarts\n"), "{text}");
         assert!(text.contains("priority    high: placed before other VMs\n"), "{text}");
@@ -261,14 +268,15 @@ pub(crate) mod tests {
 
     #[test]
     fn disk_stall_is_shown_with_reason() {
-        let vm = VmView { runtime: Runtime::Paused, trouble: Some("volume data: the pool is full".into()), ..web() };
+        let vm =
+            VmView { runtime: VmRunStateView::Paused, trouble: Some("volume data: the pool is full".into()), ..web() };
         let text = vm_details(&vm, NOW);
         assert!(text.contains("state       paused; on n1 for 1m30s\n"), "{text}");
         assert!(text.contains("waits       volume data: the pool is full;"), "{text}");
         let row = vm_table(&[vm], NOW);
         assert!(row.contains(" paused ") && row.contains("volume data: the pool is full"), "{row}");
         assert!(!row.contains("1m30s"), "it has not been paused for as long as it is on its node: {row}");
-        let alone = VmView { runtime: Runtime::Waiting, ..web() };
+        let alone = VmView { runtime: VmRunStateView::Waiting, ..web() };
         assert!(vm_details(&alone, NOW).contains("state       waiting for its lease; on n1 for 1m30s\n"));
         assert!(!vm_details(&web(), NOW).contains("waits"), "one that runs waits for nothing");
     }

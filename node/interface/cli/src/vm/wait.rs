@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use pollux_api::{Desired, Health, LogState, NodeView, Phase, Protection, Runtime, VmView};
+use pollux_api::{
+    Desired, NodeHealthView, NodeView, Protection, RaftLogStatusView, VmOwnershipPhaseView, VmRunStateView, VmView,
+};
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
 
@@ -13,14 +15,14 @@ use crate::{
 };
 
 /// Result of one poll.
-enum VmPoll {
+enum VmWaitPollResult {
     Done,
     Pending,
     Failed(CliError),
 }
 
-fn failed(message: String, todo: &str) -> VmPoll {
-    VmPoll::Failed(CliError::new(CliExit::Failed, message).todo(todo))
+fn failed(message: String, todo: &str) -> VmWaitPollResult {
+    VmWaitPollResult::Failed(CliError::new(CliExit::Failed, message).todo(todo))
 }
 
 fn timed_out(what: &str, limit: Duration) -> CliError {
@@ -37,25 +39,28 @@ pub(crate) async fn until_stopped(
     let name = vm.name.clone();
     let (mut reported, mut warned_unresponsive) = (None, false);
     let check = |vm: &VmView| match (vm.phase, vm.desired) {
-        (Phase::Stopped, Desired::Stopped) => VmPoll::Done,
-        (_, Desired::Running) => VmPoll::Failed(CliError::new(
+        (VmOwnershipPhaseView::Stopped, Desired::Stopped) => VmWaitPollResult::Done,
+        (_, Desired::Running) => VmWaitPollResult::Failed(CliError::new(
             CliExit::Conflict,
             format!("VM {} will not stop: another user has started it again", vm.name),
         )),
-        (Phase::Running | Phase::Moving | Phase::Arriving, Desired::Stopped) => {
+        (
+            VmOwnershipPhaseView::Running | VmOwnershipPhaseView::Moving | VmOwnershipPhaseView::Arriving,
+            Desired::Stopped,
+        ) => {
             // Report this immediately, not at the timeout.
             if !force && vm.trouble.is_some() && vm.trouble != reported {
                 note(&stall_message(vm));
                 reported.clone_from(&vm.trouble);
             }
-            if vm.runtime == Runtime::Unknown && !std::mem::replace(&mut warned_unresponsive, true) {
+            if vm.runtime == VmRunStateView::Unknown && !std::mem::replace(&mut warned_unresponsive, true) {
                 let on = vm.node.as_deref().unwrap_or("no node");
                 note(&format!(
                     "{on} does not respond: VM {0} stops when that node is back; if it is lost, see `pollux vm why {0}`",
                     vm.name
                 ));
             }
-            VmPoll::Pending
+            VmWaitPollResult::Pending
         }
     };
     let vm = match poll_vm(client, vm, limit, check).await? {
@@ -70,7 +75,7 @@ pub(crate) async fn until_stopped(
              would cut the guest's power later"
         )));
     }
-    Err(if vm.phase != Phase::Running {
+    Err(if vm.phase != VmOwnershipPhaseView::Running {
         failure.todo("it is migrating and will stop afterwards; see `pollux op list`")
     } else if force {
         failure.todo(format!("the request to stop stands; check that {on} is alive with `pollux node list`"))
@@ -88,9 +93,9 @@ pub(crate) async fn until_stopped(
 /// The reason why a node cannot start or stop its VMs, if it cannot.
 fn node_problem(node: &NodeView) -> Option<String> {
     match (node.health, node.log) {
-        (_, LogState::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
-        (Health::Down | Health::Suspect, _) => Some(format!("{} does not respond", node.name)),
-        (Health::Alive | Health::Unknown, _) => None,
+        (_, RaftLogStatusView::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
+        (NodeHealthView::Down | NodeHealthView::Suspect, _) => Some(format!("{} does not respond", node.name)),
+        (NodeHealthView::Alive | NodeHealthView::Unknown, _) => None,
     }
 }
 
@@ -110,9 +115,14 @@ pub(crate) async fn until_restarted(
 ) -> Result<VmView, CliError> {
     let (name, failed_before) = (vm.name.clone(), vm.failed_starts);
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => VmPoll::Done,
-        (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => VmPoll::Pending,
+        (
+            VmOwnershipPhaseView::Running | VmOwnershipPhaseView::Moving,
+            VmRunStateView::Running | VmRunStateView::Sending,
+        ) if !vm.restarting => VmWaitPollResult::Done,
+        (VmOwnershipPhaseView::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => {
+            start_failed(vm)
+        }
+        _ => VmWaitPollResult::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
         let what = if vm.restarting { "has not stopped" } else { "is not running again" };
@@ -127,7 +137,7 @@ pub(crate) async fn until_restarted(
     })
 }
 
-fn start_failed(vm: &VmView) -> VmPoll {
+fn start_failed(vm: &VmView) -> VmWaitPollResult {
     let (name, why) = (&vm.name, vm.stop_cause.as_deref().unwrap_or("it was stopped again"));
     failed(format!("VM {name} does not run: {why}"), &format!("`pollux vm log {name}` shows its console output"))
 }
@@ -137,9 +147,14 @@ pub(crate) async fn until_running(client: &ApiClient, vm: VmView, limit: Duratio
     let name = vm.name.clone();
     let failed_before = vm.failed_starts;
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => VmPoll::Done,
-        (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => VmPoll::Pending,
+        (
+            VmOwnershipPhaseView::Running | VmOwnershipPhaseView::Moving,
+            VmRunStateView::Running | VmRunStateView::Sending,
+        ) => VmWaitPollResult::Done,
+        (VmOwnershipPhaseView::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => {
+            start_failed(vm)
+        }
+        _ => VmWaitPollResult::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
         timed_out(&format!("VM {name} does not run on {}", vm.home), limit)
@@ -153,13 +168,13 @@ pub(crate) async fn until_protected(client: &ApiClient, vm: VmView, limit: Durat
     let check = |vm: &VmView| {
         let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
         if has_secondary || (vm.protection == Protection::Restart && !vm.at_risk) {
-            return VmPoll::Done;
+            return VmWaitPollResult::Done;
         }
         if vm.protection == Protection::None {
             let why = format!("another user has ended the protection of VM {}", vm.name);
-            return VmPoll::Failed(CliError::new(CliExit::Conflict, why));
+            return VmWaitPollResult::Failed(CliError::new(CliExit::Conflict, why));
         }
-        VmPoll::Pending
+        VmWaitPollResult::Pending
     };
     poll_vm(client, vm, limit, check).await?.map_err(|_| {
         timed_out(&format!("VM {name} is not protected"), limit).todo(format!(
@@ -184,12 +199,16 @@ pub(crate) async fn until_taken_over(
 }
 
 /// `migrates`: primary and secondary swap roles through a migration.
-fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> VmPoll {
-    let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else {
-        return VmPoll::Pending;
+fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> VmWaitPollResult {
+    let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == VmRunStateView::Running) else {
+        return VmWaitPollResult::Pending;
     };
     if Some(node) != before.node.as_deref() {
-        return if vm.phase == Phase::Arriving { VmPoll::Pending } else { VmPoll::Done };
+        return if vm.phase == VmOwnershipPhaseView::Arriving {
+            VmWaitPollResult::Pending
+        } else {
+            VmWaitPollResult::Done
+        };
     }
     // The same node regained ownership: after a stop, or because the secondary handed it back.
     let again = vm.since != before.since;
@@ -199,7 +218,7 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
         (true, _) => "runs again on",
         // A killed guest is about to end.
         (false, true) if !killed => "still runs on",
-        (false, _) => return VmPoll::Pending,
+        (false, _) => return VmWaitPollResult::Pending,
     };
     let why = format!("VM {} {what} {node}: its secondary did not take over", vm.name);
     failed(why, "see `pollux events` for the cause; the cluster looks for a new secondary")
@@ -209,10 +228,10 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
 pub(crate) async fn until_compared(client: &ApiClient, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| match vm.secondary.as_ref().map(|secondary| secondary.comparison) {
-        Some(Some(compared)) if compared.bytes == compared.of_bytes => VmPoll::Done,
-        Some(Some(_)) => VmPoll::Pending,
+        Some(Some(compared)) if compared.bytes == compared.of_bytes => VmWaitPollResult::Done,
+        Some(Some(_)) => VmWaitPollResult::Pending,
         // Its node did not answer in time.
-        Some(None) if vm.runtime == Runtime::Unknown => VmPoll::Pending,
+        Some(None) if vm.runtime == VmRunStateView::Unknown => VmWaitPollResult::Pending,
         Some(None) | None => failed(
             format!("the copy of VM {name} was lost before all of it was compared"),
             "the cluster makes a new copy; run this again after that",
@@ -229,7 +248,7 @@ async fn poll_vm(
     client: &ApiClient,
     first: VmView,
     limit: Duration,
-    mut check: impl FnMut(&VmView) -> VmPoll,
+    mut check: impl FnMut(&VmView) -> VmWaitPollResult,
 ) -> Result<Result<VmView, VmView>, CliError> {
     let (name, mut seen) = (first.name.clone(), None);
     let poll = async |wait| {
@@ -237,9 +256,9 @@ async fn poll_vm(
         tagged.map(|tagged| record_view(&mut seen, tagged))
     };
     let check = |now: &VmView| match check(now) {
-        VmPoll::Done => Some(Ok(now.clone())),
-        VmPoll::Failed(failure) => Some(Err(failure)),
-        VmPoll::Pending => None,
+        VmWaitPollResult::Done => Some(Ok(now.clone())),
+        VmWaitPollResult::Failed(failure) => Some(Err(failure)),
+        VmWaitPollResult::Pending => None,
     };
     let waiting = async {
         match polling::poll_until(first, PollingTimeLimit::Until(Instant::now() + limit), poll, check).await {
@@ -267,9 +286,9 @@ mod tests {
     fn failed_takeover_distinguishes_reboot_from_resume() {
         let before = web();
         let outcome = |killed, vm: VmView| match takeover_status(&before, killed, false, &vm) {
-            VmPoll::Done => "done".to_owned(),
-            VmPoll::Pending => "wait".to_owned(),
-            VmPoll::Failed(failure) => failure.message,
+            VmWaitPollResult::Done => "done".to_owned(),
+            VmWaitPollResult::Pending => "wait".to_owned(),
+            VmWaitPollResult::Failed(failure) => failure.message,
         };
         let booted = || VmView { since: before.since + 1, ..web() };
         assert!(outcome(true, booted()).contains("VM web was lost, and has rebooted on n1"));
@@ -283,8 +302,8 @@ mod tests {
     fn reports_why_a_node_cannot_stop_vms() {
         assert_eq!(node_problem(&node()), None);
         for (node, why) in [
-            (NodeView { log: LogState::Failed, ..node() }, "cannot write its log"),
-            (NodeView { health: Health::Down, ..node() }, "does not respond"),
+            (NodeView { log: RaftLogStatusView::Failed, ..node() }, "cannot write its log"),
+            (NodeView { health: NodeHealthView::Down, ..node() }, "does not respond"),
         ] {
             assert!(node_problem(&node).is_some_and(|reported| reported.contains(why)), "{why}");
         }

@@ -1,6 +1,6 @@
 //! `pollux vm why`: explains the placement of a VM.
 
-use pollux_api::{EventView, OperationResult, OperationView, PlaceView, WhyView};
+use pollux_api::{EventView, OperationResult, OperationView, PlacementCandidateView, PlacementExplanationView};
 
 use super::view;
 use crate::{
@@ -18,7 +18,7 @@ pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError
     context.show_read(&why, |why| text(why, now_ms()))
 }
 
-fn text(why: &WhyView, now: u64) -> String {
+fn text(why: &PlacementExplanationView, now: u64) -> String {
     let vm = &why.vm;
     let mut rows = vec![("vm", view::state_and_age(vm, now))];
     rows.push(("node", view::location(vm)));
@@ -49,7 +49,7 @@ fn text(why: &WhyView, now: u64) -> String {
 }
 
 /// The rows of a node, one per blocker.
-fn node_rows(candidate: &PlaceView) -> Vec<[String; 4]> {
+fn node_rows(candidate: &PlacementCandidateView) -> Vec<[String; 4]> {
     let here = match (candidate.here, candidate.home) {
         (true, _) => "here",
         (false, true) => "home",
@@ -78,9 +78,9 @@ mod tests {
 
     const NOW: u64 = 1_700_000_090_000;
 
-    fn place(node: &str, here: bool, reasons: &[&str]) -> PlaceView {
+    fn place(node: &str, here: bool, reasons: &[&str]) -> PlacementCandidateView {
         let obstacles: Vec<Obstacle> = reasons.iter().map(|what| Obstacle::new("x", *what)).collect();
-        PlaceView { node: node.into(), here, home: here, fits: obstacles.is_empty(), obstacles }
+        PlacementCandidateView { node: node.into(), here, home: here, fits: obstacles.is_empty(), obstacles }
     }
 
     #[test]
@@ -95,7 +95,7 @@ mod tests {
             text: text.into(),
         };
         let vm = VmView { failed_starts: 2, ..view::tests::web() };
-        let why = WhyView {
+        let why = PlacementExplanationView {
             vm,
             because: Some(event(7, "VM web starts on n1")),
             last_move: None,

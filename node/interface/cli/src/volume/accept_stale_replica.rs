@@ -1,7 +1,7 @@
 //! `pollux volume accept`: an operator promotes a stale replica to the volume's only copy (safety rule 17).
 
 use clap::Args;
-use pollux_api::{AcceptReplica, ApiError, ErrorCode, ReplicaView, VolumeView};
+use pollux_api::{AcceptStaleReplicaRequest, ApiError, ErrorCode, ReplicaView, VolumeView};
 
 use crate::{
     CliContext,
@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &CliContext, verb: AcceptStaleReplicaArgs) -> R
         confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are permanently lost")?;
     }
     let VolumeView { generation, version, .. } = volume;
-    let request = AcceptReplica { from: verb.from, operator: verb.operator, generation, version };
+    let request = AcceptStaleReplicaRequest { from: verb.from, operator: verb.operator, generation, version };
     let volume = client.accept_replica(&verb.name, &request).await?;
     show(context.format, &volume, |volume| {
         format!(

@@ -7,12 +7,12 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ErrorCode, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, TransferKind,
-    TransferView, size::size,
+    ApiError, ErrorCode, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView,
+    ImportVolume, TransferKind, size::size,
 };
 use pollux_http::client::{ApiClient, ETagged};
 
-use super::progress::{Polled, VolumeJob, wait_for_job};
+use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
     CliContext,
     exit::{CliError, CliExit},
@@ -144,7 +144,12 @@ pub(crate) fn absolute(path: &Path) -> Result<String, CliError> {
     text.ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", absolute.display())))
 }
 
-async fn finish(context: &CliContext, first: TransferView, detach: bool, since: Option<&str>) -> Result<(), CliError> {
+async fn finish(
+    context: &CliContext,
+    first: ImportExportJobView,
+    detach: bool,
+    since: Option<&str>,
+) -> Result<(), CliError> {
     let end = if detach { first } else { follow(&context.client, first).await? };
     if let Some(error) = end.error.clone() {
         if error.kind == ErrorKind::Unknown {
@@ -160,7 +165,7 @@ async fn finish(context: &CliContext, first: TransferView, detach: bool, since: 
 }
 
 /// `since`: the base snapshot of an incremental export.
-fn result_text(end: &TransferView, since: Option<&str>) -> String {
+fn result_text(end: &ImportExportJobView, since: Option<&str>) -> String {
     let (volume, path, written) = (&end.volume, &end.path, bytes(end.written_bytes));
     let data = format!("{written} of data, the rest is holes");
     match (end.kind, since) {
@@ -174,7 +179,7 @@ fn result_text(end: &TransferView, since: Option<&str>) -> String {
 }
 
 /// Follows a transfer to its end. Ctrl-C detaches.
-pub(crate) async fn follow(client: &ApiClient, first: TransferView) -> Result<TransferView, CliError> {
+pub(crate) async fn follow(client: &ApiClient, first: ImportExportJobView) -> Result<ImportExportJobView, CliError> {
     let (volume, vm) = (first.volume.clone(), first.vm.clone());
     let interrupted = || match vm {
         Some(vm) => CliError::new(CliExit::Interrupted, format!("detached; the creation of VM {vm} continues"))
@@ -185,7 +190,7 @@ pub(crate) async fn follow(client: &ApiClient, first: TransferView) -> Result<Tr
     unless_interrupted(wait_for_job(client, first), interrupted).await
 }
 
-impl VolumeJob for TransferView {
+impl VolumeJobProgressView for ImportExportJobView {
     fn is_finished(&self) -> bool {
         self.ended()
     }

@@ -5,7 +5,7 @@ mod import_export;
 mod migrate;
 mod progress;
 pub(crate) mod redundancy_warnings;
-mod replace_secondary;
+mod replace_lockstep_secondary;
 mod verify;
 mod view;
 mod wait;
@@ -252,7 +252,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         VolumeSubcommand::Replica(ReplicaSubcommand::Remove(ReplicaArgs { name, pool })) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Remove(&pool)).await;
             let paired = LockstepVmsBeforeCommand::capture(context).await;
-            replace_secondary::before_replica_removal(client, &name, &pool).await?;
+            replace_lockstep_secondary::before_replica_removal(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;
             paired.warn_of_losses(context).await;
             let volume = or_similar_volume_or_pool(client, &name, &pool, removed).await?;

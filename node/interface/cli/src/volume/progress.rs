@@ -18,7 +18,7 @@ use crate::{
 pub(super) type Polled<T> = Result<ETagged<T>, ApiError>;
 
 /// The API view of such a job.
-pub(super) trait VolumeJob: Clone {
+pub(super) trait VolumeJobProgressView: Clone {
     fn is_finished(&self) -> bool;
     fn phase(&self) -> &str;
     /// Bytes done, and bytes in total.
@@ -32,7 +32,7 @@ pub(super) trait VolumeJob: Clone {
 }
 
 /// Waits for the job to end. An unresponsive daemon is retried for a while.
-pub(super) async fn wait_for_job<W: VolumeJob>(client: &ApiClient, first: W) -> Result<W, CliError> {
+pub(super) async fn wait_for_job<W: VolumeJobProgressView>(client: &ApiClient, first: W) -> Result<W, CliError> {
     let bar = terminal_bar("[{bar:24}] {wide_msg}", None);
     let (job, mut phase, mut seen) = (first.clone(), String::new(), None);
     let poll = async |wait| job.poll_status(client, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));

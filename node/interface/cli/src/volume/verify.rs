@@ -6,7 +6,7 @@ use clap::Args;
 use pollux_api::{ApiError, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 use pollux_http::client::{ApiClient, ETagged};
 
-use super::progress::{Polled, VolumeJob, wait_for_job};
+use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
     CliContext,
     exit::{CliError, CliExit},
@@ -140,7 +140,7 @@ async fn follow(client: &ApiClient, first: VerificationView) -> Result<Verificat
     unless_interrupted(wait_for_job(client, first), interrupted).await
 }
 
-impl VolumeJob for VerificationView {
+impl VolumeJobProgressView for VerificationView {
     fn is_finished(&self) -> bool {
         self.ended.is_some()
     }

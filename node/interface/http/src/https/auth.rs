@@ -11,7 +11,7 @@ use axum::{
     routing::post,
 };
 use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
-use pollux_auth::{ApiKey, ApiKeySecret};
+use pollux_auth::{ApiKeySecret, ApiKeyWithCaPin};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
@@ -206,7 +206,7 @@ fn is_for_page(web_ui: WebUi, request: &Request) -> bool {
 fn extract_credential(headers: &HeaderMap) -> Option<RequestCredential> {
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
         let (scheme, key) = authorization.to_str().ok()?.split_once(' ')?;
-        let key = key.parse::<ApiKey>().ok().filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
+        let key = key.parse::<ApiKeyWithCaPin>().ok().filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
         return Some(RequestCredential::Key(key.secret.hash()));
     }
     let mut cookies =

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::{
     action_dialog::{FormInputKind, WebUiAction},
-    cluster_overview::ClusterOverview,
+    cluster_view_model::ClusterOverview,
 };
 
 /// The drives of a VM with a screen.

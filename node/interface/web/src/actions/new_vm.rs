@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     action_dialog::{FormInputKind, FormPreset, WebUiAction},
-    cluster_overview::ClusterOverview,
+    cluster_view_model::ClusterOverview,
 };
 
 const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \

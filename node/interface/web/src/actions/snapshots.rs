@@ -1,6 +1,6 @@
 //! Actions on the snapshots of a VM.
 
-use pollux_api::{Phase, SnapshotView, VmView};
+use pollux_api::{SnapshotView, VmOwnershipPhaseView, VmView};
 use pollux_display::units::default_snapshot_name;
 use serde_json::json;
 
@@ -25,7 +25,7 @@ pub(crate) fn for_snapshot(vm: &VmView, snapshot: &SnapshotView) -> Vec<WebUiAct
         .about("The new VM is not started.")
         .body(json!({ "of": which }))
         .field("Name of the new VM", "to", " --to ", FormInputKind::Name(String::new()));
-    let first = if vm.phase == Phase::Stopped { "" } else { " Stop the VM first." };
+    let first = if vm.phase == VmOwnershipPhaseView::Stopped { "" } else { " Stop the VM first." };
     let back = verb("Roll back", "rollback", format!("Roll {owner} back to {name}"))
         .about(format!("Everything written to its disks since then is lost.{first}"))
         .body(which.clone())

@@ -1,11 +1,11 @@
 //! Actions on a VM as a whole. Names that the cluster has accepted need no quoting, in a path or in a command.
 
-use pollux_api::{Desired, Phase, Protection, VmView};
+use pollux_api::{Desired, Protection, VmOwnershipPhaseView, VmView};
 use serde_json::json;
 
 use crate::{
     action_dialog::{FormInputKind, FormPreset, WebUiAction},
-    cluster_overview::ClusterOverview,
+    cluster_view_model::ClusterOverview,
 };
 
 const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
@@ -26,7 +26,7 @@ fn verb(vm: &VmView, label: &'static str, verb: &str) -> WebUiAction {
 
 /// The actions that apply in the VM's current state.
 pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
-    let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == Phase::Stopped);
+    let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == VmOwnershipPhaseView::Stopped);
     let host = vm.node.as_ref().unwrap_or(&vm.home);
     let others: Vec<_> = overview.schedulable_hosts().map(|node| &node.name).filter(|node| *node != host).collect();
     let start = || {
@@ -57,7 +57,11 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
 }
 
 fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
-    let about = if vm.phase == Phase::Stopped { "It starts there from now on." } else { "The guest keeps running." };
+    let about = if vm.phase == VmOwnershipPhaseView::Stopped {
+        "It starts there from now on."
+    } else {
+        "The guest keeps running."
+    };
     verb(vm, "Migrate", "migrate")
         .about(format!("{about} Disks that the target lacks are copied first."))
         .field("To", "to", " --to ", FormInputKind::names(None, others.iter().copied()))

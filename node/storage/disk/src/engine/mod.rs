@@ -7,8 +7,8 @@
 //! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
 //! on the runtime's threads.
 
-mod blocking;
 mod hybrid;
+mod synchronous_io;
 mod threads;
 mod uring;
 

@@ -14,7 +14,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{FileOp, IoEngine, IoJob, IoJobResult, ReplicaDataFile, blocking};
+use super::{FileOp, IoEngine, IoJob, IoJobResult, ReplicaDataFile, synchronous_io};
 
 /// Number of concurrent reads.
 const READERS: usize = 4;
@@ -154,7 +154,7 @@ fn run_worker(completed: &Mutex<CompletedIoJobs>, queue: &IoJobQueue, batch: usi
     loop {
         if let Some((file, job)) = state.jobs.pop_front() {
             drop(state);
-            let finished = blocking::perform(&file.data, job);
+            let finished = synchronous_io::perform(&file.data, job);
             // Before its completion is reported: after the last one, another opener may use the replica.
             drop(file);
             state = queue.state.lock();

@@ -27,7 +27,7 @@ struct ReplicaIoHarness {
     sync: Option<IoJobId>,
     next: u64,
     /// Unanswered requests, by tag.
-    pending: Vec<(DiskOpTag, TrackedDiskRequest)>,
+    pending: Vec<(DiskOpTag, ReplicaTestPendingIo)>,
     /// Per block: what it must hold in every read, if that is certain.
     acked: Vec<Option<u8>>,
     /// Per block: what it must hold after a power failure, if that is certain.
@@ -37,7 +37,7 @@ struct ReplicaIoHarness {
 }
 
 #[derive(Debug, Clone)]
-enum TrackedDiskRequest {
+enum ReplicaTestPendingIo {
     /// Fills the blocks with `value`.
     Write { blocks: Range<usize>, value: u8, durable: bool },
     /// A copy of `acked` and `writes` from the time of the request.
@@ -65,14 +65,14 @@ impl ReplicaIoHarness {
 
     fn busy(&self, blocks: &Range<usize>) -> bool {
         self.pending.iter().any(|(_, request)| match request {
-            TrackedDiskRequest::Write { blocks: other, .. } | TrackedDiskRequest::Read { blocks: other } => {
+            ReplicaTestPendingIo::Write { blocks: other, .. } | ReplicaTestPendingIo::Read { blocks: other } => {
                 other.start < blocks.end && blocks.start < other.end
             }
-            TrackedDiskRequest::Flush { .. } => false,
+            ReplicaTestPendingIo::Flush { .. } => false,
         })
     }
 
-    fn submit(&mut self, request: TrackedDiskRequest, operation: DiskOp) {
+    fn submit(&mut self, request: ReplicaTestPendingIo, operation: DiskOp) {
         let tag = DiskOpTag(self.next);
         self.next += 1;
         self.pending.push((tag, request));
@@ -101,12 +101,12 @@ impl ReplicaIoHarness {
             self.persisted[block] = None;
             self.writes[block] += 1;
         }
-        self.submit(TrackedDiskRequest::Write { blocks, value, durable }, operation);
+        self.submit(ReplicaTestPendingIo::Write { blocks, value, durable }, operation);
     }
 
     fn flush(&mut self) {
         self.submit(
-            TrackedDiskRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() },
+            ReplicaTestPendingIo::Flush { acked: self.acked.clone(), writes: self.writes.clone() },
             DiskOp::Flush,
         );
     }
@@ -114,7 +114,7 @@ impl ReplicaIoHarness {
     fn read(&mut self, blocks: Range<usize>) {
         if !blocks.is_empty() && !self.busy(&blocks) {
             let (offset, bytes) = (blocks.start as u64 * BLOCK, u32::try_from(blocks.len()).unwrap() * BLOCK_BYTES);
-            self.submit(TrackedDiskRequest::Read { blocks }, DiskOp::Read { offset, bytes });
+            self.submit(ReplicaTestPendingIo::Read { blocks }, DiskOp::Read { offset, bytes });
         }
     }
 
@@ -166,7 +166,7 @@ impl ReplicaIoHarness {
                 continue;
             };
             match request {
-                TrackedDiskRequest::Write { blocks, value, durable } => {
+                ReplicaTestPendingIo::Write { blocks, value, durable } => {
                     for block in blocks {
                         self.acked[block] = Some(value);
                         if durable {
@@ -174,7 +174,7 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedDiskRequest::Flush { acked, writes } => {
+                ReplicaTestPendingIo::Flush { acked, writes } => {
                     for (block, acked) in acked.into_iter().enumerate() {
                         // Unless it was written again since, in which case either is right.
                         if acked.is_some() && self.writes[block] == writes[block] {
@@ -182,7 +182,7 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedDiskRequest::Read { blocks } => {
+                ReplicaTestPendingIo::Read { blocks } => {
                     let DiskOpOutput::Read(pieces) = outcome else { panic!("a read returns data") };
                     let bytes = ReadSegment::concat(&pieces);
                     for (block, chunk) in blocks.zip(bytes.chunks(BLOCK_BYTES as usize)) {
@@ -244,35 +244,35 @@ impl SimPageCacheStorage {
 }
 
 #[derive(Debug, Clone)]
-enum ReplicaIoTestAction {
+enum ReplicaProptestOp {
     Write { start: usize, blocks: usize, value: u8, durable: bool, how: u8 },
     Read { start: usize, blocks: usize },
     Flush,
     Step(usize),
 }
 
-fn any_actions() -> impl Strategy<Value = Vec<ReplicaIoTestAction>> {
+fn any_actions() -> impl Strategy<Value = Vec<ReplicaProptestOp>> {
     let start = 0..BLOCKS;
     let one = prop_oneof![
         3 => (start.clone(), 1..6usize, 0u8..4, prop::bool::weighted(0.2), any::<u8>())
-            .prop_map(|(start, blocks, value, durable, how)| ReplicaIoTestAction::Write { start, blocks, value, durable, how }),
-        1 => (start, 1..20usize).prop_map(|(start, blocks)| ReplicaIoTestAction::Read { start, blocks }),
-        1 => Just(ReplicaIoTestAction::Flush),
-        5 => any::<usize>().prop_map(ReplicaIoTestAction::Step),
+            .prop_map(|(start, blocks, value, durable, how)| ReplicaProptestOp::Write { start, blocks, value, durable, how }),
+        1 => (start, 1..20usize).prop_map(|(start, blocks)| ReplicaProptestOp::Read { start, blocks }),
+        1 => Just(ReplicaProptestOp::Flush),
+        5 => any::<usize>().prop_map(ReplicaProptestOp::Step),
     ];
     prop::collection::vec(one, 1..120)
 }
 
-fn play(harness: &mut ReplicaIoHarness, actions: &[ReplicaIoTestAction], mut each: impl FnMut(&ReplicaIoHarness)) {
+fn play(harness: &mut ReplicaIoHarness, actions: &[ReplicaProptestOp], mut each: impl FnMut(&ReplicaIoHarness)) {
     let range = |start: usize, blocks: usize| start..(start + blocks).min(BLOCKS);
     for step in actions {
         match step {
-            ReplicaIoTestAction::Write { start, blocks, value, durable, how } => {
+            ReplicaProptestOp::Write { start, blocks, value, durable, how } => {
                 harness.write(range(*start, *blocks), *value, *durable, *how);
             }
-            ReplicaIoTestAction::Read { start, blocks } => harness.read(range(*start, *blocks)),
-            ReplicaIoTestAction::Flush => harness.flush(),
-            ReplicaIoTestAction::Step(which) => harness.step(*which),
+            ReplicaProptestOp::Read { start, blocks } => harness.read(range(*start, *blocks)),
+            ReplicaProptestOp::Flush => harness.flush(),
+            ReplicaProptestOp::Step(which) => harness.step(*which),
         }
         harness.collect_completions();
         each(harness);
@@ -302,7 +302,7 @@ proptest! {
 fn count_detections(fault: Option<InjectedFsyncDefect>) -> usize {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let scenarios: Vec<_> = (0..200).map(|_| any_actions().new_tree(&mut runner).unwrap().current()).collect();
-    let noticed = |scenario: &&Vec<ReplicaIoTestAction>| {
+    let noticed = |scenario: &&Vec<ReplicaProptestOp>| {
         let mut harness = ReplicaIoHarness::new();
         harness.core.syncs.fault = fault;
         let mut broken = false;

@@ -24,7 +24,7 @@ const SHARED: u32 = 0x2000;
 
 /// An extent of a file.
 #[derive(Debug)]
-pub(super) struct MappedExtent {
+pub(super) struct ReplicaFileExtent {
     /// Its range in the file, in bytes.
     pub(super) logical: Range<u64>,
     /// Its range on the device, in bytes.
@@ -73,7 +73,7 @@ const _: () =
 pub(super) fn for_each_extent(
     file: &File,
     range: Range<u64>,
-    mut visit: impl FnMut(MappedExtent) -> ControlFlow<()>,
+    mut visit: impl FnMut(ReplicaFileExtent) -> ControlFlow<()>,
 ) -> Result<(), Errno> {
     let Range { mut start, end } = range;
     while start < end {
@@ -90,7 +90,7 @@ pub(super) fn for_each_extent(
         for extent in mapped {
             let at = |start: u64| start..start.saturating_add(extent.length);
             let (logical, physical) = (at(extent.logical), at(extent.physical));
-            if visit(MappedExtent { logical, physical, shared: extent.flags & SHARED != 0 }).is_break() {
+            if visit(ReplicaFileExtent { logical, physical, shared: extent.flags & SHARED != 0 }).is_break() {
                 return Ok(());
             }
         }

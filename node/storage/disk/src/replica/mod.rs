@@ -27,12 +27,12 @@ use std::{
 
 use rustix::io::Errno;
 
-use self::{core::ReplicaIoStateMachine, location::ReplicaLocation, reflink::CloneBeforeWrite};
+use self::{core::ReplicaIoStateMachine, location::ReplicaLocation, reflink::ReflinkWriteBarrier};
 pub use self::{
     errors::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError, ReplicaOpenError},
     pool::{MEMORY_FS_TYPES, Pool, PoolSpace, ReplicaFileInfo, VOLUME_BYTES_MAX, is_full},
     reflink::PointInTimeClone,
-    sidecar::SidecarFiles,
+    sidecar::LockedReplicaDirectory,
 };
 use crate::{
     allocation_map::AllocationMap,
@@ -53,7 +53,7 @@ const NOWAIT_BYTES_MAX: usize = 128 << 10;
 pub struct Replica {
     core: ReplicaIoStateMachine,
     engine: FaultInjectingIoEngine,
-    clones: CloneBeforeWrite,
+    clones: ReflinkWriteBarrier,
     file: Arc<ReplicaDataFile>,
     location: ReplicaLocation,
     size: u64,
@@ -80,7 +80,7 @@ impl Replica {
         Ok(Self {
             core: ReplicaIoStateMachine::new(map, size, BufferPool::default()),
             engine,
-            clones: CloneBeforeWrite::new(&file.data)?,
+            clones: ReflinkWriteBarrier::new(&file.data)?,
             file,
             location,
             size,
@@ -93,8 +93,8 @@ impl Replica {
 
     /// Its sidecar files.
     #[must_use]
-    pub fn sidecars(&self) -> SidecarFiles {
-        SidecarFiles::new(self.location.clone(), Arc::clone(&self.file))
+    pub fn sidecars(&self) -> LockedReplicaDirectory {
+        LockedReplicaDirectory::new(self.location.clone(), Arc::clone(&self.file))
     }
 
     /// Passes the core's jobs to the engine, except those that can complete inline.

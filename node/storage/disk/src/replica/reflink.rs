@@ -122,13 +122,13 @@ impl PointInTimeClone {
 }
 
 /// Holds the writes of an open replica back until all clones have the data that they replace.
-pub(super) struct CloneBeforeWrite {
+pub(super) struct ReflinkWriteBarrier {
     clones: Arc<PendingClones>,
     waiting: Vec<IoJob>,
     running: Option<JoinHandle<()>>,
 }
 
-impl CloneBeforeWrite {
+impl ReflinkWriteBarrier {
     pub(super) fn new(file: &File) -> Result<Self, Errno> {
         Ok(Self { clones: clones_of(file)?, waiting: Vec::new(), running: None })
     }

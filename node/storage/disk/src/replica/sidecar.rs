@@ -29,12 +29,12 @@ enum InvalidSidecarFile {
 
 /// The directory of an open replica. While it exists nobody else can open the replica. All methods block on storage.
 #[derive(Debug, Clone)]
-pub struct SidecarFiles {
+pub struct LockedReplicaDirectory {
     location: ReplicaLocation,
     file: Arc<ReplicaDataFile>,
 }
 
-impl SidecarFiles {
+impl LockedReplicaDirectory {
     pub(super) fn new(location: ReplicaLocation, file: Arc<ReplicaDataFile>) -> Self {
         Self { location, file }
     }

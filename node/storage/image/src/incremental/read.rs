@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     convert::ImageConvertError,
-    file_backed_disk::FileDisk,
+    file_export_to_qemu_img::FileDisk,
     file_slice::{FileSlice, ImageReadError},
     header::{HEAD_BYTES, ImageRefusal, be64},
     import_source::{ImportSourceError, ImportSourceFile},

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     convert::{ImageConvertError, ImageConvertProgress, ImageConvertReport},
     empty_qcow2,
-    file_backed_disk::FileDisk,
+    file_export_to_qemu_img::FileDisk,
     file_slice::FileSlice,
     qcow2::{CLUSTER, L2_ENTRIES, ZERO, l1_entries},
     writeback_limit::WritebackLimiter,

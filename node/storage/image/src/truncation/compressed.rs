@@ -8,14 +8,14 @@ use ruzstd::{decoding::StreamingDecoder, io::Read as _};
 
 /// The method by which an image compresses its clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CompressionMethod {
+pub(super) enum DiskImageCompression {
     /// Deflate, without a header.
     Deflate,
     /// Zstandard, one frame.
     Zstandard,
 }
 
-impl CompressionMethod {
+impl DiskImageCompression {
     /// Tells whether `data` begins with all of a compressed cluster of `bytes` bytes.
     pub(super) fn is_complete(self, data: &[u8], bytes: usize) -> bool {
         match self {

@@ -2,7 +2,7 @@
 //!
 //! docs/interop/qcow2.txt of QEMU, "Cluster mapping".
 
-use super::{ImageReadError, ImageTableReader, compressed::CompressionMethod};
+use super::{ImageReadError, ImageTableReader, compressed::DiskImageCompression};
 use crate::{
     header::{SUBCLUSTERS, be32, be64, qcow2_features},
     qcow2::{COMPRESSED, OFFSET, ZERO},
@@ -22,7 +22,7 @@ pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Resu
     let head = tables.read(0, HEADER_BYTES)?;
     let features = qcow2_features(&head).unwrap_or_default();
     let method = if features & COMPRESSION_TYPE == 0 { vec![0] } else { tables.read(COMPRESSION_TYPE_AT, 1)? };
-    let method = if method == [0] { CompressionMethod::Deflate } else { CompressionMethod::Zstandard };
+    let method = if method == [0] { DiskImageCompression::Deflate } else { DiskImageCompression::Zstandard };
     let clusters = Qcow2ClusterLayout::from_header(&head, method)
         .ok_or_else(|| tables.malformed("its cluster size is invalid"))?;
     let (has, offset) = be32(&head, 36).zip(be64(&head, 40)).ok_or_else(|| tables.truncated())?;
@@ -50,11 +50,11 @@ struct Qcow2ClusterLayout {
     bytes: u64,
     /// Length of an L2 entry; an extended one of 16 bytes describes 32 subclusters.
     entry_bytes: u64,
-    method: CompressionMethod,
+    method: DiskImageCompression,
 }
 
 impl Qcow2ClusterLayout {
-    fn from_header(head: &[u8], method: CompressionMethod) -> Option<Self> {
+    fn from_header(head: &[u8], method: DiskImageCompression) -> Option<Self> {
         let bits = be32(head, 20).filter(|bits| (9..=21).contains(bits))?;
         let entry_bytes = if qcow2_features(head)? & SUBCLUSTERS == 0 { 8 } else { 16 };
         Some(Self { bits, bytes: 1 << bits, entry_bytes, method })

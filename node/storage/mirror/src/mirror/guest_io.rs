@@ -18,7 +18,7 @@ use crate::{
     bitmap::ExtentSet,
     inputs_and_effects::MirrorEffect,
     range_locks::{ByteRangeSet, overlap},
-    request::{GuestIoId, GuestIoKind, GuestIoRequest, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult},
+    request::{GuestIoId, GuestIoRequest, MirrorGuestIoKind, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult},
 };
 
 /// An extent settles if nothing was written anywhere for this long, in milliseconds, so that a crash of an idle guest
@@ -187,12 +187,12 @@ impl Mirror {
             since,
             parts: BTreeMap::new(),
             covers: self.hot_extents.now(),
-            involved: if kind == GuestIoKind::Read { BTreeSet::new() } else { self.required_replicas() },
+            involved: if kind == MirrorGuestIoKind::Read { BTreeSet::new() } else { self.required_replicas() },
         };
         match kind {
             // `poll_requests` chooses the replica.
-            GuestIoKind::Read => {}
-            GuestIoKind::Modify { change, durable } => {
+            MirrorGuestIoKind::Read => {}
+            MirrorGuestIoKind::Modify { change, durable } => {
                 self.hot_extents.begin(&range);
                 let mut asked = Vec::new();
                 for (replica, peer) in &mut self.peers {
@@ -210,8 +210,8 @@ impl Mirror {
                 }
             }
             // The replicas that it would reach have everything on stable storage.
-            GuestIoKind::Flush if self.is_flushed() => open.involved.clear(),
-            GuestIoKind::Flush => {
+            MirrorGuestIoKind::Flush if self.is_flushed() => open.involved.clear(),
+            MirrorGuestIoKind::Flush => {
                 for replica in self.flush_targets() {
                     self.submit(replica, ReplicaOpPurpose::Request(id), ReplicaOp::Flush, 0..0, fx);
                     open.parts.insert(replica, ReplicaOpState::Pending);
@@ -265,7 +265,7 @@ impl Mirror {
         for id in touched {
             let Some(open) = self.in_flight.get(&id) else { continue };
             if open.result.is_none() {
-                let result = if open.request.kind == GuestIoKind::Read {
+                let result = if open.request.kind == MirrorGuestIoKind::Read {
                     self.advance_read(id, fx)
                 } else {
                     self.write_result(id)
@@ -334,7 +334,7 @@ impl Mirror {
         let needed = self.required_replicas();
         let Some(open) = self.in_flight.get_mut(&id) else { return };
         let all_asked = needed.is_subset(&open.involved);
-        if result.is_ok() && open.request.kind != GuestIoKind::Read {
+        if result.is_ok() && open.request.kind != MirrorGuestIoKind::Read {
             let has = |member: &ReplicaId| {
                 !open.involved.contains(member) || open.parts.get(member) == Some(&ReplicaOpState::Done)
             };
@@ -343,7 +343,8 @@ impl Mirror {
                 "{id:?} is acknowledged, but an in-sync replica does not have it (rule 12)"
             );
         }
-        let covers = (result.is_ok() && open.request.kind == GuestIoKind::Flush && all_asked).then_some(open.covers);
+        let covers =
+            (result.is_ok() && open.request.kind == MirrorGuestIoKind::Flush && all_asked).then_some(open.covers);
         open.result = Some(result.clone());
         fx.push(MirrorEffect::Reply { request: id, result });
         if let Some(covers) = covers {
@@ -535,7 +536,7 @@ impl Mirror {
                 (_, None | Some(Failing { .. } | Out | Recording { .. })) => false,
                 (_, Some(Resyncing | Joining(_))) => true,
                 (ReplicaOpPurpose::Request(id), Some(Member)) => self.in_flight.get(&id).is_some_and(|open| {
-                    open.request.kind == GuestIoKind::Read
+                    open.request.kind == MirrorGuestIoKind::Read
                         || open.parts.values().any(|state| *state == ReplicaOpState::Done)
                 }),
                 (ReplicaOpPurpose::Digest, Some(Member)) => self.is_digest_late(*tag),

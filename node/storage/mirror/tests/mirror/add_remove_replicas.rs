@@ -1,7 +1,7 @@
 //! Adding and removing replicas.
 
 use pollux_mirror::{
-    EXTENT_BYTES, ExtentSet, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits, ReplicaOp, VolumeChunkSet,
+    EXTENT_BYTES, ExtentSet, MirrorEffect, MirrorGuestIoKind, MirrorInput, MirrorLimits, ReplicaOp, VolumeChunkSet,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -190,9 +190,9 @@ fn removing_last_complete_replica_stops_the_mirror() {
 #[test]
 fn reads_are_cut_over() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.request(GuestIoKind::Read, 0..4_096);
+    harness.request(MirrorGuestIoKind::Read, 0..4_096);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read));
     harness.send(MirrorInput::Prefer(vec![R2]));
-    harness.request(GuestIoKind::Read, 4_096..8_192);
+    harness.request(MirrorGuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R2, |op| *op == ReplicaOp::Read));
 }

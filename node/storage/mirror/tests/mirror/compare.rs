@@ -6,8 +6,8 @@ use std::{
 };
 
 use pollux_mirror::{
-    DIRTY_CHUNK_BYTES, DiskRangeDigest, EXTENT_BYTES, GuestIoId, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits,
-    RangeDigestAlgorithm, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
+    DIRTY_CHUNK_BYTES, DiskRangeDigest, EXTENT_BYTES, GuestIoId, MirrorEffect, MirrorGuestIoKind, MirrorInput,
+    MirrorLimits, RangeDigestAlgorithm, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -142,7 +142,7 @@ fn comparison_blocks_writes_only_briefly() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.compare(0..COPY, R1, false);
     harness.write(0..4_096);
-    let read = harness.request(GuestIoKind::Read, 4_096..8_192);
+    let read = harness.request(MirrorGuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "reads are not blocked");
     assert!(!harness.has_pending(R1, is_write));
     harness.tick(50);
@@ -344,7 +344,7 @@ fn mismatch_is_repaired_from_the_authority() {
     harness.send_digest(R2, 2);
     assert_eq!(harness.take_results(), [(0..COPY, Ok([R1].into()))]);
     assert_eq!(harness.mirror.status().hot, 1, "it differs on stable storage until it was flushed");
-    let read = harness.request(GuestIoKind::Read, 0..4_096);
+    let read = harness.request(MirrorGuestIoKind::Read, 0..4_096);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "it is not read before the repair");
     harness.succeed(&[R2]);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));

@@ -1,8 +1,8 @@
 //! One test for each guarantee of the mirror.
 
 use pollux_mirror::{
-    DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits, ReplicaOp, ReplicaOpError,
-    VolumeChunkSet,
+    DIRTY_CHUNK_BYTES, EXTENT_BYTES, MirrorEffect, MirrorGuestIoKind, MirrorInput, MirrorLimits, ReplicaOp,
+    ReplicaOpError, VolumeChunkSet,
 };
 
 use crate::harness::*;
@@ -54,8 +54,8 @@ fn overlapping_requests_are_serialized() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.write(0..8_192);
     let second = harness.write(4_096..12_288);
-    let read = harness.request(GuestIoKind::Read, 8_192..16_384);
-    let elsewhere = harness.request(GuestIoKind::Read, 0x10_0000..0x10_1000);
+    let read = harness.request(MirrorGuestIoKind::Read, 8_192..16_384);
+    let elsewhere = harness.request(MirrorGuestIoKind::Read, 0x10_0000..0x10_1000);
     let begun = harness.pending.iter().filter(|(target, ..)| *target == R1).count();
     assert_eq!(begun, 2, "the first write and the read elsewhere: {:?}", harness.pending);
     harness.succeed(&[R1]);
@@ -120,7 +120,7 @@ fn resyncing_replica_settles_only_flushed_extents() {
 #[test]
 fn members_that_may_differ_leave_before_anything_is_acknowledged() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[(R2, VolumeChunkSet::covering(&(0..1)))]);
-    let flush = harness.request(GuestIoKind::Flush, 0..0);
+    let flush = harness.request(MirrorGuestIoKind::Flush, 0..0);
     harness.succeed(&[R1]);
     assert!(harness.replies.is_empty());
     assert!(harness.proposed_leave(R2));
@@ -133,7 +133,7 @@ fn rebooted_host_loses_unflushed_writes() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
     harness.succeed(&[R1]);
-    let flush = harness.request(GuestIoKind::Flush, 0..0);
+    let flush = harness.request(MirrorGuestIoKind::Flush, 0..0);
     harness.succeed(&[R1]);
     assert_eq!(harness.replies[&flush], Ok(()));
     harness.send(MirrorInput::Rebooted { replica: R1 });
@@ -151,7 +151,7 @@ fn rebooted_host_loses_unflushed_writes() {
 fn redundant_flush_skips_the_replicas() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let is_flushing = |harness: &MirrorHarness| harness.pending.iter().any(|(_, _, op, _)| *op == ReplicaOp::Flush);
-    let flush = |harness: &mut MirrorHarness| harness.request(GuestIoKind::Flush, 0..0);
+    let flush = |harness: &mut MirrorHarness| harness.request(MirrorGuestIoKind::Flush, 0..0);
     let first = flush(&mut harness);
     assert!(is_flushing(&harness) && !harness.replies.contains_key(&first), "the earlier state is unknown");
     harness.succeed(&[R1, R2]);

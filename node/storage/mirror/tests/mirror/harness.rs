@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use pollux_mirror::{
-    EXTENT_BYTES, ExtentSet, GuestIoId, GuestIoKind, GuestIoRequest, Mirror, MirrorEffect, MirrorInput, MirrorLimits,
-    ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, VolumeChunkSet, WriteKind,
+    EXTENT_BYTES, ExtentSet, GuestIoId, GuestIoRequest, Mirror, MirrorEffect, MirrorGuestIoKind, MirrorInput,
+    MirrorLimits, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, VolumeChunkSet, WriteKind,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -67,7 +67,7 @@ impl MirrorHarness {
         }
     }
 
-    pub(crate) fn request(&mut self, kind: GuestIoKind, range: Range<u64>) -> GuestIoId {
+    pub(crate) fn request(&mut self, kind: MirrorGuestIoKind, range: Range<u64>) -> GuestIoId {
         self.requests += 1;
         let id = GuestIoId(self.requests);
         self.send(MirrorInput::Request(GuestIoRequest { id, kind, range }));
@@ -75,7 +75,7 @@ impl MirrorHarness {
     }
 
     pub(crate) fn write(&mut self, range: Range<u64>) -> GuestIoId {
-        self.request(GuestIoKind::Modify { change: WriteKind::Write, durable: false }, range)
+        self.request(MirrorGuestIoKind::Modify { change: WriteKind::Write, durable: false }, range)
     }
 
     /// Completes all requests to `replica` with this outcome, including follow-up requests.

@@ -1,6 +1,6 @@
 //! The number of active extents, and their settling.
 
-use pollux_mirror::{EXTENT_BYTES, ExtentSet, GuestIoKind, ReplicaOp};
+use pollux_mirror::{EXTENT_BYTES, ExtentSet, MirrorGuestIoKind, ReplicaOp};
 
 use crate::harness::*;
 
@@ -54,7 +54,7 @@ fn scattered_writes_do_not_wait_and_recent_extents_stay_hot() {
 fn guest_flush_also_settles_extents() {
     let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
     harness.write_extents(0..8);
-    harness.request(GuestIoKind::Flush, 0..0);
+    harness.request(MirrorGuestIoKind::Flush, 0..0);
     harness.complete(R1, |op| *op == ReplicaOp::Flush);
     assert!(harness.settled().is_empty(), "the other has not flushed");
     harness.complete(R2, |op| *op == ReplicaOp::Flush);
@@ -65,7 +65,7 @@ fn guest_flush_also_settles_extents() {
 fn settling_extents_block_writes_until_acknowledged() {
     let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
     harness.write_extents(0..8);
-    harness.request(GuestIoKind::Flush, 0..0);
+    harness.request(MirrorGuestIoKind::Flush, 0..0);
     harness.complete(R1, |op| *op == ReplicaOp::Flush);
     harness.complete(R2, |op| *op == ReplicaOp::Flush);
     let settled = ReplicaOp::Settled(ExtentSet::covering(&(0..EXTENT_BYTES + 1)));

@@ -1,7 +1,7 @@
 //! Clean shutdown: sealing for another mirror, or settling all extents.
 
 use pollux_mirror::{
-    EXTENT_BYTES, ExtentSet, GuestIoKind, MirrorEffect, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaOp,
+    EXTENT_BYTES, ExtentSet, MirrorEffect, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaOp,
     VolumeChunkSet,
 };
 use pollux_wire::id::Generation;
@@ -64,7 +64,7 @@ fn diverged_members_block_the_seal() {
     assert_eq!(harness.seal().unwrap().members, [R1].into());
 
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.request(GuestIoKind::Read, 0..4_096);
+    harness.request(MirrorGuestIoKind::Read, 0..4_096);
     harness.send(MirrorInput::Disconnected { replica: R2, reason: "gone".into() });
     harness.succeed(&[R1]);
     assert_eq!(harness.seal(), Err("the in-sync set is changing"));
@@ -145,7 +145,7 @@ fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
         harness.write(0..4_096);
         harness.succeed(&[R1]);
         if flushed {
-            harness.request(GuestIoKind::Flush, 0..0);
+            harness.request(MirrorGuestIoKind::Flush, 0..0);
             harness.succeed(&[R1]);
         }
         harness.seal().unwrap();
@@ -160,7 +160,7 @@ fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
 #[test]
 fn inherited_unflushed_writes_can_be_lost() {
     let mut harness = MirrorHarness::with_active(&[R1], &ExtentSet::covering(&(0..1)));
-    harness.request(GuestIoKind::Read, 0..4_096);
+    harness.request(MirrorGuestIoKind::Read, 0..4_096);
     harness.succeed(&[R1]);
     harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);

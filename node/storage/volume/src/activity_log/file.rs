@@ -3,7 +3,7 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
-use pollux_disk::SidecarFiles;
+use pollux_disk::LockedReplicaDirectory;
 use pollux_mirror::ReplicaDirtyBitmaps;
 use pollux_wire::id::Generation;
 use rustix::io::Errno;
@@ -19,7 +19,7 @@ pub(crate) const NAME: &str = "log";
 /// An open log. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct ActivityLogFile {
-    pub(crate) sidecars: SidecarFiles,
+    pub(crate) sidecars: LockedReplicaDirectory,
     file: Arc<File>,
 }
 
@@ -51,7 +51,9 @@ pub(crate) fn initial_contents() -> Vec<u8> {
 
 impl ActivityLogFile {
     /// Reads the log, and overwrites everything after its end with zeros.
-    pub(crate) fn open(sidecars: SidecarFiles) -> Result<(Self, ReplayedActivityLog, usize), ActivityLogError> {
+    pub(crate) fn open(
+        sidecars: LockedReplicaDirectory,
+    ) -> Result<(Self, ReplayedActivityLog, usize), ActivityLogError> {
         let Some((file, bytes)) = sidecars.read(NAME, FILE_BYTES_MAX)? else { return Err(ActivityLogError::Missing) };
         let replayed = frames::replay(&bytes)?;
         if replayed.torn {

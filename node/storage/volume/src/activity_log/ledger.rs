@@ -41,11 +41,11 @@ pub(crate) struct ActivityLog {
     premarker: ExtentPremarker,
     fence: Generation,
     durable_extents: ExtentBitmap,
-    file: ActivityLogPosition,
+    file: ActivityLogByteOffsets,
     /// The next batch to write.
     next: ActivityLogBatch,
     /// The batch that is being written, and the state of the file afterwards.
-    writing: Option<(ActivityLogBatch, ActivityLogPosition)>,
+    writing: Option<(ActivityLogBatch, ActivityLogByteOffsets)>,
     /// The last job ran out of space.
     full: bool,
     /// The log cannot be written any more.
@@ -66,7 +66,7 @@ pub(crate) enum InjectedActivityLogDefect {
 
 /// The state of the file, in bytes.
 #[derive(Debug, Clone, Copy)]
-struct ActivityLogPosition {
+struct ActivityLogByteOffsets {
     end: usize,
     capacity: usize,
     /// The part that is known to be on stable storage.
@@ -110,7 +110,7 @@ impl ActivityLog {
             size,
             // It was read from the disk, but perhaps from a cache: only the next sync makes it certain.
             durable_extents: ExtentBitmap::new(size),
-            file: ActivityLogPosition { end, capacity, stable: 0, records },
+            file: ActivityLogByteOffsets { end, capacity, stable: 0, records },
             dirty_map,
             premarker: ExtentPremarker::default(),
             fence,
@@ -272,7 +272,7 @@ impl ActivityLog {
             ActivityLogJob::Append { at, bytes, sync: self.next.sync }
         } else {
             let NewActivityLogFile { bytes, end, records } = self.rewrite()?;
-            position = ActivityLogPosition { end, capacity: bytes.len(), stable: end, records };
+            position = ActivityLogByteOffsets { end, capacity: bytes.len(), stable: end, records };
             self.next.sync = true;
             ActivityLogJob::Rewrite { bytes }
         };

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! [`crate::ReplicaRegistry`] creates a [`LocalReplica`]. Its user's task drives it directly. It uses a
-//! [`replica_server::ReplicaServer`], held in a [`ReplicaSessionSlot`] that the registry knows, behind a lock that is taken once per
+//! [`replica_server::LocalReplicaIoHandler`], held in a [`ReplicaServerSessionHold`] that the registry knows, behind a lock that is taken once per
 //! poll. A newer session can therefore take the server immediately, whatever the other task does, and waits for the
 //! requests in flight. From then on nothing from the older session reaches the disk (safety rule 4).
 
@@ -20,18 +20,18 @@ use std::{
     task::{Context, Poll},
 };
 
-use self::session_slot::ReplicaSessionSlot;
+use self::session_slot::ReplicaServerSessionHold;
 use crate::replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 
 /// One session's client for a replica on this node.
 #[derive(Debug)]
 pub struct LocalReplica {
-    slot: Arc<ReplicaSessionSlot>,
+    slot: Arc<ReplicaServerSessionHold>,
     inbox: Vec<ReplicaRequest>,
 }
 
 impl LocalReplica {
-    pub(crate) fn new(slot: Arc<ReplicaSessionSlot>) -> Self {
+    pub(crate) fn new(slot: Arc<ReplicaServerSessionHold>) -> Self {
         Self { slot, inbox: Vec::new() }
     }
 }

@@ -16,8 +16,8 @@ use pollux_disk::{
     TRANSFER_BYTES_MAX,
 };
 use pollux_mirror::{
-    DirtyMapError, DirtyMapRecord, RangeDigestAlgorithm, ReplicaDirtyBitmaps, ReplicaOp, ReplicaOpError, ReplicaOpTag,
-    UndoLogError, UndoStep, WriteKind,
+    DirtyMapError, DirtyMapRecord, DiskWriteUndoStep, RangeDigestAlgorithm, ReplicaDirtyBitmaps, ReplicaOp,
+    ReplicaOpError, ReplicaOpTag, UndoLogError, WriteKind,
 };
 use pollux_wire::id::Generation;
 use slab::Slab;
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// An open replica with its activity log and its requests in flight.
-pub(crate) struct ReplicaServer {
+pub(crate) struct LocalReplicaIoHandler {
     replica: Box<dyn BlockBackend>,
     size: u64,
     activity: ActivityLog,
@@ -43,14 +43,14 @@ pub(crate) struct ReplicaServer {
     shared: SharedReplicaState,
     /// The log's job in progress.
     job: Option<JoinHandle<ActivityLogJobResult>>,
-    pending: Slab<PendingReplicaRequest>,
+    pending: Slab<ReplicaServerPendingOp>,
     completions: Vec<DiskOpCompletion>,
     /// The reason why all requests are refused.
     failed: Option<String>,
 }
 
 /// A request in progress.
-struct PendingReplicaRequest {
+struct ReplicaServerPendingOp {
     tag: ReplicaOpTag,
     /// Disk operations in flight for it.
     in_flight: u32,
@@ -74,7 +74,7 @@ enum ReplicaRequestStage {
     LogSync,
 }
 
-impl ReplicaServer {
+impl LocalReplicaIoHandler {
     pub(crate) fn new(
         replica: Box<dyn BlockBackend>,
         activity: ActivityLog,
@@ -86,7 +86,7 @@ impl ReplicaServer {
         Self { replica, size, activity, log, shared, job: None, pending, completions, failed: None }
     }
 
-    pub(crate) fn sidecars(&self) -> pollux_disk::SidecarFiles {
+    pub(crate) fn sidecars(&self) -> pollux_disk::LockedReplicaDirectory {
         self.log.sidecars.clone()
     }
 
@@ -124,7 +124,7 @@ impl ReplicaServer {
     }
 
     fn insert(&mut self, tag: ReplicaOpTag, stage: ReplicaRequestStage) -> usize {
-        self.pending.insert(PendingReplicaRequest { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
+        self.pending.insert(ReplicaServerPendingOp { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
     }
 
     /// Begins a request.
@@ -251,7 +251,7 @@ impl ReplicaServer {
         let data = ReadSegment::data_bytes(&old_data);
         let kept = self.shared.undo_log.lock().record(at..end, old_data, data);
         if let Err(full) = kept {
-            let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+            let ReplicaServerPendingOp { tag, .. } = self.pending.remove(key);
             done.push(ReplicaReply { tag, outcome: Err(ReplicaOpError::Io(full.to_string())) });
         } else if end < request.range.end {
             self.read_old_data(key, request, end);
@@ -354,7 +354,7 @@ impl ReplicaServer {
             | ReplicaRequestStage::OldData(..)
             | ReplicaRequestStage::LogSync => {}
         }
-        let PendingReplicaRequest { tag, failure, pieces, .. } = self.pending.remove(key);
+        let ReplicaServerPendingOp { tag, failure, pieces, .. } = self.pending.remove(key);
         done.push(ReplicaReply { tag, outcome: failure.map_or(Ok(pieces), Err) });
     }
 
@@ -372,8 +372,10 @@ impl ReplicaServer {
         let mut undo_log = self.shared.undo_log.lock();
         let request = match undo_log.undo(to)? {
             None => return Ok(false),
-            Some(UndoStep::Flush) => ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() },
-            Some(UndoStep::Restore(range, old_data)) => {
+            Some(DiskWriteUndoStep::Flush) => {
+                ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() }
+            }
+            Some(DiskWriteUndoStep::Restore(range, old_data)) => {
                 ReplicaRequest { tag, op: ReplicaOp::Copy { read: tag }, range: range.clone(), data: old_data.clone() }
             }
         };
@@ -449,7 +451,7 @@ impl ReplicaServer {
                     | ReplicaRequestStage::Mark(_)
                     | ReplicaRequestStage::OldData(..),
                 ) => {
-                    let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+                    let ReplicaServerPendingOp { tag, .. } = self.pending.remove(key);
                     done.push(ReplicaReply { tag, outcome: failure.cloned().map_or(Ok(Vec::new()), Err) });
                 }
             }
@@ -461,7 +463,7 @@ impl ReplicaServer {
         self.mark_failed(&reason);
         let waiting = self.pending.iter().filter(|(_, pending)| pending.in_flight == 0).map(|(key, _)| key);
         for key in waiting.collect::<Vec<_>>() {
-            let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+            let ReplicaServerPendingOp { tag, .. } = self.pending.remove(key);
             done.push(ReplicaReply { tag, outcome: Err(ReplicaOpError::Io(reason.clone())) });
         }
     }
@@ -479,7 +481,7 @@ impl ReplicaServer {
     }
 }
 
-impl std::fmt::Debug for ReplicaServer {
+impl std::fmt::Debug for LocalReplicaIoHandler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReplicaServer")
             .field("log", &self.log)

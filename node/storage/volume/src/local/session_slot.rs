@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use self::ReplicaSessionSlotState::{Active, Empty, Ended, Fenced};
-use super::replica_server::ReplicaServer;
+use super::replica_server::LocalReplicaIoHandler;
 use crate::{
     replica_client::{ReplicaReply, ReplicaRequest, ReplicaSessionLost},
     session_claim::ReplicaClaim,
@@ -21,7 +21,7 @@ use crate::{
 
 /// A session's revocable hold on a replica server.
 #[derive(Debug)]
-pub(crate) struct ReplicaSessionSlot {
+pub(crate) struct ReplicaServerSessionHold {
     pub(crate) claim: ReplicaClaim,
     /// Runs the cleanup after a session has left.
     tasks: TaskTracker,
@@ -32,7 +32,7 @@ pub(crate) struct ReplicaSessionSlot {
 #[derive(Debug)]
 enum ReplicaSessionSlotState {
     /// The session has the server. The waker tells it when it is taken.
-    Active { server: Box<ReplicaServer>, waker: Option<Waker> },
+    Active { server: Box<LocalReplicaIoHandler>, waker: Option<Waker> },
     /// A newer generation has the server: everything is refused. These requests have not been answered yet.
     Fenced(Vec<ReplicaOpTag>),
     /// The session has ended; `reported` once it knows.
@@ -50,8 +50,8 @@ pub(crate) enum ReplicaSessionRevokeReason {
     Ended(String),
 }
 
-impl ReplicaSessionSlot {
-    pub(crate) fn new(claim: ReplicaClaim, server: Box<ReplicaServer>, tasks: TaskTracker) -> Arc<Self> {
+impl ReplicaServerSessionHold {
+    pub(crate) fn new(claim: ReplicaClaim, server: Box<LocalReplicaIoHandler>, tasks: TaskTracker) -> Arc<Self> {
         Arc::new(Self { claim, tasks, state: Mutex::new(Active { server, waker: None }) })
     }
 
@@ -92,7 +92,7 @@ impl ReplicaSessionSlot {
 
     /// Takes the server from the session, with its requests in flight, and wakes it. `None`: it has left, or it was
     /// taken before.
-    pub(crate) fn take(&self, reason: ReplicaSessionRevokeReason) -> Option<Box<ReplicaServer>> {
+    pub(crate) fn take(&self, reason: ReplicaSessionRevokeReason) -> Option<Box<LocalReplicaIoHandler>> {
         let mut state = self.state.lock();
         let next = match (&*state, reason) {
             (Active { server, .. }, ReplicaSessionRevokeReason::Fenced) => Fenced(server.tags()),
@@ -144,7 +144,7 @@ impl ReplicaSessionSlot {
 }
 
 /// Waits until nothing is in flight.
-pub(crate) async fn drain(server: &mut ReplicaServer) {
+pub(crate) async fn drain(server: &mut LocalReplicaIoHandler) {
     let mut done = Vec::new();
     poll_fn(|cx| {
         server.poll(cx, &mut done);

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use pollux_link::{SendStream, SessionStreamError};
+use pollux_link::{PeerLinkStreamError, SendStream};
 
 use super::frames::ReplicaSendQueue;
 
@@ -11,7 +11,7 @@ pub(super) fn send(
     out: &mut ReplicaSendQueue,
     cx: &mut Context<'_>,
     stream: &mut SendStream,
-) -> Result<bool, SessionStreamError> {
+) -> Result<bool, PeerLinkStreamError> {
     let (mut progress, mut pending) = (false, false);
     while out.bytes() > 0 && !pending {
         out.send(|chunks| match stream.poll_send(cx, chunks) {

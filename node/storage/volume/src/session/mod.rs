@@ -27,7 +27,7 @@ pub use self::{
     remote_replica_client::{RemoteReplica, RemoteReplicaOpenError},
     serve::{ReplicaSessionEndReason, serve},
 };
-use crate::{session_claim::ReplicaSessionId, session_refusal::Refusal};
+use crate::{session_claim::ReplicaSessionId, session_refusal::SessionRefusal};
 
 /// Maximum number of requests that one session may have in flight at the replica.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
@@ -65,5 +65,5 @@ enum ReplicaOpenResponse {
         #[serde(default)]
         blake3: bool,
     },
-    Refused(Refusal),
+    Refused(SessionRefusal),
 }

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{BufferPool, ReadSegment};
-use pollux_link::{PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream, SessionStreamError};
+use pollux_link::{PeerAddress, PeerLinkStreamError, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{
     cbor_record,
@@ -30,7 +30,7 @@ use crate::{
     range_digest::DIGEST_BYTES,
     replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
     session_claim::{OpenedReplicaSession, ReplicaClaim},
-    session_refusal::Refusal,
+    session_refusal::SessionRefusal,
 };
 
 /// The session with a replica on another node was not opened.
@@ -42,7 +42,7 @@ pub enum RemoteReplicaOpenError {
         /// The node.
         node: NodeId,
         /// The refusal.
-        refusal: Refusal,
+        refusal: SessionRefusal,
     },
     /// The node cannot be reached, or does not serve replicas.
     #[error("cannot open a session with {replica} on {node}")]
@@ -62,7 +62,7 @@ pub enum RemoteReplicaOpenError {
         /// The node that has it.
         node: NodeId,
         /// The cause.
-        source: SessionStreamError,
+        source: PeerLinkStreamError,
     },
     /// The node did not answer in time.
     #[error("{node} did not open a session with {replica} within {} s", OPEN_TIMEOUT.as_secs())]
@@ -88,7 +88,7 @@ pub enum RemoteReplicaOpenError {
 #[derive(Debug, thiserror::Error)]
 enum ReplicaSessionError {
     #[error("{}", error_chain(.0))]
-    Stream(#[from] SessionStreamError),
+    Stream(#[from] PeerLinkStreamError),
     #[error(transparent)]
     Malformed(#[from] MalformedReplicaFrame),
     #[error(transparent)]
@@ -241,14 +241,14 @@ impl ReplicaClient for RemoteReplica {
     }
 }
 
-async fn read_response(recv: &mut RecvStream) -> Result<Vec<u8>, SessionStreamError> {
+async fn read_response(recv: &mut RecvStream) -> Result<Vec<u8>, PeerLinkStreamError> {
     let mut bytes = [0; 4];
     recv.read_exact(&mut bytes).await?;
     let bytes = u32::from_le_bytes(bytes) as usize;
     // Read as it arrives: the announced length reserves no memory.
     let mut body = Vec::new();
     while body.len() < bytes.min(EncodedSizeLimit::State.bytes()) {
-        let chunk = recv.read_chunk(bytes - body.len()).await?.ok_or(SessionStreamError::Ended)?;
+        let chunk = recv.read_chunk(bytes - body.len()).await?.ok_or(PeerLinkStreamError::Ended)?;
         body.extend_from_slice(&chunk);
     }
     Ok(body)

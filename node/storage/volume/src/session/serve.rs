@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{BufferPool, ReadSegment};
-use pollux_link::{RecvStream, SendStream, SessionStreamError, VerifiedPeer};
+use pollux_link::{PeerLinkStreamError, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{cbor_record, codec, id::Owner, limits::EncodedSizeLimit};
 use tokio::time::timeout;
@@ -23,7 +23,7 @@ use crate::{
     registry::ReplicaRegistry,
     replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
     session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer},
-    session_refusal::Refusal,
+    session_refusal::SessionRefusal,
 };
 
 /// The reason why a session has ended.
@@ -34,7 +34,7 @@ pub enum ReplicaSessionEndReason {
     Disconnected,
     /// It was refused.
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Refused(SessionRefusal),
     /// Its first message cannot be decoded.
     #[error("cannot decode the session header")]
     Handshake(#[source] codec::WireDecodeError),
@@ -43,7 +43,7 @@ pub enum ReplicaSessionEndReason {
     Malformed(String),
     /// The connection broke.
     #[error("lost the connection")]
-    Stream(#[from] SessionStreamError),
+    Stream(#[from] PeerLinkStreamError),
     /// A newer session took the replica.
     #[error("{0}")]
     Revoked(ReplicaSessionLost),
@@ -66,7 +66,7 @@ pub async fn serve(
     };
     let opened = timeout(OPEN_TIMEOUT, open(registry, authorizer, peer, &claim)).await.unwrap_or_else(|_| {
         let why = format!("requests of the previous session are still in flight after {} s", OPEN_TIMEOUT.as_secs());
-        Err(Refusal::Unavailable { replica: claim.replica, why })
+        Err(SessionRefusal::Unavailable { replica: claim.replica, why })
     });
     match opened {
         Ok(OpenedReplicaSession { client, dirty_map, boot_id, written }) => {
@@ -99,15 +99,15 @@ async fn open(
     authorizer: &dyn ReplicaSessionAuthorizer,
     peer: &VerifiedPeer,
     claim: &ReplicaClaim,
-) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
+) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
     let location =
-        authorizer.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why: why.to_string() })?;
+        authorizer.admit(peer.node, claim).await.map_err(|why| SessionRefusal::NotAdmitted { why: why.to_string() })?;
     registry.open(claim, &location).await
 }
 
-async fn send_response(send: &mut SendStream, response: &ReplicaOpenResponse) -> Result<(), SessionStreamError> {
-    let body = cbor_record::encode(response, EncodedSizeLimit::State).map_err(|_| SessionStreamError::Closed)?;
-    let bytes = u32::try_from(body.len()).map_err(|_| SessionStreamError::Closed)?;
+async fn send_response(send: &mut SendStream, response: &ReplicaOpenResponse) -> Result<(), PeerLinkStreamError> {
+    let body = cbor_record::encode(response, EncodedSizeLimit::State).map_err(|_| PeerLinkStreamError::Closed)?;
+    let bytes = u32::try_from(body.len()).map_err(|_| PeerLinkStreamError::Closed)?;
     send.send(Bytes::copy_from_slice(&bytes.to_le_bytes())).await?;
     send.send(Bytes::from(body)).await
 }

@@ -10,7 +10,7 @@ use std::{
 use futures::StreamExt as _;
 use pollux_disk::BlockBackend as _;
 use pollux_mirror::{
-    EpochBoundary, GuestIoId, GuestIoKind, GuestIoRequest, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
+    EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
 };
 use pollux_wire::id::{Generation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -207,7 +207,7 @@ impl Volume {
                 self.last_request += 1;
                 let id = GuestIoId(self.last_request);
                 self.flushes.insert(id, done);
-                let request = GuestIoRequest { id, kind: GuestIoKind::Flush, range: 0..0 };
+                let request = GuestIoRequest { id, kind: MirrorGuestIoKind::Flush, range: 0..0 };
                 self.events.push_back(MirrorInput::Request(request));
             }
             VolumeControlRequest::HandOver { until, reply } => {

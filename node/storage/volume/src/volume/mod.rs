@@ -27,8 +27,8 @@ use std::{
 
 use pollux_disk::{BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, ReadSegment};
 use pollux_mirror::{
-    GuestIoId, GuestIoKind, GuestIoRequest, Millis, Mirror, MirrorEffect, MirrorInput, MirrorStopReason, ReplicaOp,
-    ReplicaOpError, ReplicaOpTag, RequestResult, WriteKind,
+    GuestIoId, GuestIoRequest, Millis, Mirror, MirrorEffect, MirrorGuestIoKind, MirrorInput, MirrorStopReason,
+    ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult, WriteKind,
 };
 use pollux_wire::id::{Generation, ReplicaId};
 use rustix::io::Errno;
@@ -349,18 +349,19 @@ impl BlockBackend for Volume {
     fn submit(&mut self, tag: pollux_disk::DiskOpTag, operation: DiskOp) {
         let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
         let (kind, range) = match &operation {
-            DiskOp::Read { offset, bytes } => (GuestIoKind::Read, span(*offset, u64::from(*bytes))),
-            DiskOp::Write { offset, data, durable } => {
-                (GuestIoKind::Modify { change: WriteKind::Write, durable: *durable }, span(*offset, data.len() as u64))
-            }
+            DiskOp::Read { offset, bytes } => (MirrorGuestIoKind::Read, span(*offset, u64::from(*bytes))),
+            DiskOp::Write { offset, data, durable } => (
+                MirrorGuestIoKind::Modify { change: WriteKind::Write, durable: *durable },
+                span(*offset, data.len() as u64),
+            ),
             DiskOp::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
                 let change = WriteKind::Zero { punch: *may_punch };
-                (GuestIoKind::Modify { change, durable: *durable }, span(*offset, *bytes))
+                (MirrorGuestIoKind::Modify { change, durable: *durable }, span(*offset, *bytes))
             }
             DiskOp::Trim { offset, bytes, durable } => {
-                (GuestIoKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
+                (MirrorGuestIoKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
             }
-            DiskOp::Flush => (GuestIoKind::Flush, 0..0),
+            DiskOp::Flush => (MirrorGuestIoKind::Flush, 0..0),
             // "No data" would have to hold for all later reads; "maybe data" is always true.
             DiskOp::BlockStatus { bytes, .. } => {
                 let result = Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes: *bytes, data: true }]));
@@ -372,7 +373,8 @@ impl BlockBackend for Volume {
         self.settled = None;
         self.last_request += 1;
         let id = GuestIoId(self.last_request);
-        let since = matches!(kind, GuestIoKind::Read | GuestIoKind::Modify { durable: false, .. }).then(Instant::now);
+        let since = matches!(kind, MirrorGuestIoKind::Read | MirrorGuestIoKind::Modify { durable: false, .. })
+            .then(Instant::now);
         self.pending.insert(id, PendingGuestIo { tag, operation, read: Vec::new(), since });
         self.events.push_back(MirrorInput::Request(GuestIoRequest { id, kind, range }));
     }

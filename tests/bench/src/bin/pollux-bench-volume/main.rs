@@ -8,12 +8,12 @@
 //! cleans up. A separate process cleans up if this one is killed.
 
 mod case;
+mod launch_servers;
 mod measure;
-mod place;
 mod serve;
-mod server;
-mod start;
+mod servers_under_test;
 mod verdict;
+mod workspace;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode, sync::Arc, thread};
 
@@ -28,8 +28,8 @@ use tokio::{
 
 use crate::{
     case::{CASES, FioCase, FioResult},
-    place::{BenchReplicaFile, VolumeBenchWorkspace},
-    server::BenchedBlockServer,
+    servers_under_test::BenchedBlockServer,
+    workspace::{BenchReplicaFile, VolumeBenchWorkspace},
 };
 
 /// Compares our block path with others.
@@ -145,7 +145,7 @@ fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: 
     eprintln!("bench: creating {} replicas, {} MiB in total, in {}", files.len(), bytes >> 20, options.at.display());
     workspace.fill(&files)?;
     if measured().any(|(server, _)| server.is_multi_node()) {
-        eprintln!("bench: bringing up {} nodes", place::NODES);
+        eprintln!("bench: bringing up {} nodes", workspace::NODES);
         workspace.set_up_nodes(options.cables)?;
     }
     let mut results = Vec::new();

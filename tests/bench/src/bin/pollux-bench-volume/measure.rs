@@ -15,9 +15,9 @@ use tokio::runtime::Handle;
 
 use crate::{
     case::{FioCase, FioResult, WARM_UP_PATTERN},
-    place::{SIZE_BYTES, VolumeBenchWorkspace, WIDE_BYTES},
-    server::{BenchedBlockServer, BenchedBlockServerKind},
-    start::{address, start},
+    launch_servers::{address, start},
+    servers_under_test::{BenchedBlockServer, BenchedBlockServerKind},
+    workspace::{SIZE_BYTES, VolumeBenchWorkspace, WIDE_BYTES},
 };
 
 /// Time after which counting begins in a run, in seconds.

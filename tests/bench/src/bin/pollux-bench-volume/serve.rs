@@ -31,9 +31,9 @@ use pollux_link::{
 };
 use pollux_mirror::MirrorLimits;
 use pollux_volume::{
-    ConnectedReplica, InSyncSet, InSyncSetChange, OpenedReplicaSession, QemuFacingDrive, RemoteReplica, ReplicaClaim,
-    ReplicaClient, ReplicaConnector, ReplicaPath, ReplicaRegistry, ReplicaSessionAuthorizer, Volume, VolumeHandle,
-    VolumeStartParams, boot_id,
+    ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, OpenedReplicaSession, QemuFacingDrive,
+    RemoteReplica, ReplicaClaim, ReplicaClient, ReplicaConnector, ReplicaRegistry, ReplicaSessionAuthorizer, Volume,
+    VolumeHandle, VolumeStartParams, boot_id,
 };
 use pollux_wire::rpc_error_codes::BoxError;
 use pollux_wire::{
@@ -48,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::place::NAME;
+use crate::workspace::NAME;
 
 /// Longest time for a volume to put everything on stable storage.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -193,14 +193,19 @@ fn listen(
     at: SocketAddr,
     identity: &Path,
     registry: &ReplicaRegistry,
-    hosted: Option<ReplicaPath>,
+    hosted: Option<LocalReplicaOpenParams>,
 ) -> Result<QuicEndpoint> {
     let service = Arc::new(BenchReplicaService { registry: registry.clone(), hosted });
     Ok(QuicEndpoint::bind(QuicEndpointOptions::new(at, NodeTlsIdentity::load(identity)?), service)?)
 }
 
-fn replica_location(pool: &Path) -> Result<ReplicaPath> {
-    Ok(ReplicaPath { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: IoEngineKind::default(), rewind: None })
+fn replica_location(pool: &Path) -> Result<LocalReplicaOpenParams> {
+    Ok(LocalReplicaOpenParams {
+        pool: Pool::open(pool)?,
+        name: NAME.to_owned(),
+        engine: IoEngineKind::default(),
+        rewind: None,
+    })
 }
 
 /// Serves clients until SIGTERM.
@@ -241,7 +246,7 @@ fn check_in_sync(handle: &VolumeHandle, count: usize) -> Result<()> {
 struct BenchReplicaConnector {
     registry: ReplicaRegistry,
     endpoint: Option<QuicEndpoint>,
-    local: ReplicaPath,
+    local: LocalReplicaOpenParams,
     nodes: Vec<SocketAddr>,
     size: u64,
     generation: Generation,
@@ -283,13 +288,13 @@ fn reached<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> Conne
 
 struct BenchReplicaService {
     registry: ReplicaRegistry,
-    hosted: Option<ReplicaPath>,
+    hosted: Option<LocalReplicaOpenParams>,
 }
 
 /// Admits any cluster member; the replica's log still fences.
 #[async_trait]
 impl ReplicaSessionAuthorizer for BenchReplicaService {
-    async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
+    async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError> {
         Ok(self.hosted.clone().ok_or("this node hosts no replica")?)
     }
 }

@@ -4,7 +4,7 @@ use pollux_bench::BenchRow;
 
 use crate::{
     case::{FioCase, FioMetric, FioResult},
-    server::{BenchedBlockServer, BenchedBlockServerKind},
+    servers_under_test::{BenchedBlockServer, BenchedBlockServerKind},
 };
 
 /// One measurement.

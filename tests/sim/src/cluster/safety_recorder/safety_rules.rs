@@ -12,7 +12,7 @@ use pollux_state::{
 
 use super::{
     super::{ClusterSimMilestone, disruption_history::SimDisruptionKind},
-    ObservedGuestFrame, STATES_KEPT, SafetyRecorderState,
+    STATES_KEPT, SafetyRecorderState, SimReleasedNicFrame,
 };
 
 /// An HA restart needs a disruption of the host within this window. Some end before its daemon has rejoined.
@@ -145,8 +145,8 @@ impl SafetyRecorderState {
         Ok(())
     }
 
-    pub(super) fn check_frame(&mut self, frame: &ObservedGuestFrame) -> Result<(), String> {
-        let ObservedGuestFrame { vm, owner, generation, boot, counter } = *frame;
+    pub(super) fn check_frame(&mut self, frame: &SimReleasedNicFrame) -> Result<(), String> {
+        let SimReleasedNicFrame { vm, owner, generation, boot, counter } = *frame;
         let mut since = self.owners.range((vm, generation)..=(vm, Generation(u64::MAX)));
         if let Some(((_, at), other)) = since.find(|(_, other)| **other != owner) {
             return Err(format!("rule 1: {owner} sent frames of {vm} at {generation}, but {other} owns it at {at}"));

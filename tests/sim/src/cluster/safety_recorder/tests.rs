@@ -7,12 +7,12 @@ use pollux_state::{
     ClusterState, Command, Proposal, VmCommand,
     feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, VmId},
-    node::HostInfo,
+    node::HostCapabilities,
 };
 
 use super::{
     super::{disruption_history::SimDisruptionKind, leader_task_adapter::migrate_command, migrating_user::create},
-    ObservedGuestFrame, SafetyRecorder,
+    SafetyRecorder, SimReleasedNicFrame,
 };
 
 const ONE: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
@@ -33,7 +33,7 @@ impl SafetyRecorderFixture {
             Self { recorder: SafetyRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
         let address = |node: Owner| SocketAddr::from(([127, 0, 0, 1], u16::try_from(node.node.0).unwrap()));
         let start = |node| {
-            let (after, facts) = (Incarnation(0), HostInfo::default().with_level(LEVEL));
+            let (after, facts) = (Incarnation(0), HostCapabilities::default().with_level(LEVEL));
             Command::StartIncarnation { after, address: address(node), facts }
         };
         let (cluster, name, secret_hash) = (ClusterId([7; 16]), "n2".to_owned(), [2; 32]);
@@ -71,7 +71,7 @@ impl SafetyRecorderFixture {
 
     /// Records a frame of the VM. Returns the first violation so far.
     fn send_frame(&self, owner: Owner, generation: Generation, (boot, counter): (u64, u64)) -> Option<String> {
-        self.recorder.frame(ObservedGuestFrame { vm: VM, owner, generation, boot, counter });
+        self.recorder.frame(SimReleasedNicFrame { vm: VM, owner, generation, boot, counter });
         self.recorder.first_violation()
     }
 }

@@ -5,14 +5,14 @@
 //! replicas can roll back to.
 
 use bytes::Bytes;
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
 use pollux_volume::{EpochBoundary, VolumeHandover};
 
-use super::{AttachedDrive, GuestDrives, SecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
+use super::{AttachedDrive, GuestDrives, LockstepSecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
 
-fn not_in_lockstep() -> GuestOperationError {
-    GuestOperationError::new("it is not in lockstep")
+fn not_in_lockstep() -> ReplicatedGuestError {
+    ReplicatedGuestError::new("it is not in lockstep")
 }
 
 /// The handover records with which a secondary resumes from the end of `epoch`.
@@ -40,7 +40,7 @@ impl GuestDrives {
             let mut state = self.state();
             let pinned = state.next_replicas.take().filter(|(node, _)| after > 0 && *node == secondary);
             let replicas = pinned.map_or_else(|| self.all_replicas_on(&state.drives, secondary), |(_, it)| Ok(it))?;
-            state.paired = Some(SecondaryReplicas::new(number, secondary, replicas, after));
+            state.paired = Some(LockstepSecondaryReplicas::new(number, secondary, replicas, after));
         }
         self.announce_base_epoch().await;
         Ok(())
@@ -87,7 +87,7 @@ impl GuestDrives {
                 pinned.iter().find(|(volume, _)| Some(*volume) == handover.volume).filter(|_| handover.seal.is_some());
             let Some((_, replicas)) = entry else {
                 let name = handover.volume.map(|volume| self.name_of(volume)).unwrap_or_default();
-                return Err(GuestOperationError(format!(
+                return Err(ReplicatedGuestError(format!(
                     "the replicas of {name} are not currently known to be identical; try again"
                 )));
             };
@@ -120,8 +120,9 @@ impl GuestDrives {
         let Some((number, ended)) = self.state().paired.as_ref().map(|paired| (paired.number, paired.ended)) else {
             return;
         };
-        let lacks =
-            |paired: &SecondaryReplicas| paired.acked <= if paired.number == number { ended } else { paired.base };
+        let lacks = |paired: &LockstepSecondaryReplicas| {
+            paired.acked <= if paired.number == number { ended } else { paired.base }
+        };
         loop {
             let changed = self.epoch_acked.notified();
             if !self.state().paired.as_ref().is_some_and(lacks) {
@@ -135,7 +136,7 @@ impl GuestDrives {
         let replicas = self.disks()?.replicas_on(volume, node);
         if replicas.is_empty() {
             let name = self.name_of(volume);
-            return Err(GuestOperationError(format!("{name} has no in-sync replica on its secondary")));
+            return Err(ReplicatedGuestError(format!("{name} has no in-sync replica on its secondary")));
         }
         Ok(replicas)
     }
@@ -179,7 +180,7 @@ impl GuestDrives {
     /// undo data.
     async fn announce_epoch(
         &self,
-        paired: &SecondaryReplicas,
+        paired: &LockstepSecondaryReplicas,
         epoch: Option<EpochBoundary>,
     ) -> GuestResult<VolumeReplicas> {
         let drives = self.all();
@@ -198,7 +199,7 @@ impl GuestDrives {
         });
         let known: Vec<_> = known.collect();
         if known.iter().any(|(_, replicas)| replicas.is_empty()) {
-            return Err(GuestOperationError::new("a disk, or its replica on the secondary, is gone"));
+            return Err(ReplicatedGuestError::new("a disk, or its replica on the secondary, is gone"));
         }
         Ok(known)
     }

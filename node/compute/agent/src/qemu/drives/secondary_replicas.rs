@@ -11,7 +11,7 @@ pub(super) type VolumeReplicas = Vec<(VolumeId, Vec<ReplicaId>)>;
 
 /// A secondary's replicas and epochs.
 #[derive(Debug, Clone)]
-pub(super) struct SecondaryReplicas {
+pub(super) struct LockstepSecondaryReplicas {
     /// The number of the secondary, counting all that the guest has had.
     pub(super) number: u64,
     /// Its node.
@@ -28,7 +28,7 @@ pub(super) struct SecondaryReplicas {
     pub(super) ended: u64,
 }
 
-impl SecondaryReplicas {
+impl LockstepSecondaryReplicas {
     pub(super) fn new(number: u64, node: NodeId, replicas: VolumeReplicas, base: u64) -> Self {
         Self { number, node, replicas, former: Vec::new(), acked: base, base, ended: base }
     }
@@ -82,7 +82,7 @@ mod tests {
     fn replica_stays_candidate_until_later_epoch_is_acked() {
         let (volume, all) = (VolumeId(1), |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<Vec<_>>());
         let replicas = vec![(volume, all(&[7, 3]))];
-        let mut paired = SecondaryReplicas::new(1, NodeId(2), replicas, 0);
+        let mut paired = LockstepSecondaryReplicas::new(1, NodeId(2), replicas, 0);
         let mut ends = |epoch, acked, available: &[u64]| {
             paired.acked = acked;
             paired.choose(epoch, |_, _| Ok(all(available))).unwrap();
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(ends(2, 1, &[3, 9]), (all(&[3, 9]), all(&[3, 7, 9])));
         assert_eq!(ends(3, 1, &[3, 9]), (all(&[3, 9]), all(&[3, 7, 9])));
         assert_eq!(ends(4, 2, &[3, 9]), (all(&[3, 9]), all(&[3, 9])), "the secondary has an epoch without it");
-        let none = paired.choose(5, |_, _| Err(pollux_replication::GuestOperationError::new("it has none there")));
+        let none = paired.choose(5, |_, _| Err(pollux_replication::ReplicatedGuestError::new("it has none there")));
         assert!(none.is_err());
     }
 }

@@ -8,7 +8,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use pollux_memory::PageSet;
-use pollux_replication::{GuestOperationError, GuestResult, ReplicableGuest, RetainedMemoryInfo};
+use pollux_replication::{GuestResult, ReplicableGuest, ReplicatedGuestError, RetainedMemoryInfo};
 use pollux_state::id::OpId;
 
 use super::{
@@ -68,7 +68,7 @@ impl QemuGuest {
         self.scan_dirty_pages().await?;
         // A dying process loses them shortly before its exit is reported.
         if !group.is_frozen().map_err(error_context("its control group"))? {
-            return Err(GuestOperationError::new("its QEMU exited before the last scan"));
+            return Err(ReplicatedGuestError::new("its QEMU exited before the last scan"));
         }
         let mut written = PageSet::empty(self.memory.pages());
         reader.unconfirmed(&mut written);

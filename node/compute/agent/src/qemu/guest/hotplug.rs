@@ -7,7 +7,7 @@
 use std::{os::fd::OwnedFd, time::Duration};
 
 use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, QmpError};
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
     id::Generation,
     vm::{AttachedDisk, HotpluggableDevice, Nic, VmSpec},
@@ -39,7 +39,8 @@ impl QemuGuest {
         spec: &VmSpec,
         device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        let not_in_spec = || HotplugError::NotAttached(GuestOperationError::new("it is not in the VM's specification"));
+        let not_in_spec =
+            || HotplugError::NotAttached(ReplicatedGuestError::new("it is not in the VM's specification"));
         match device {
             HotpluggableDevice::Disk(volume) => {
                 let slot = spec.disk_slots().find(|(of, _)| of == volume).ok_or_else(not_in_spec)?.1;
@@ -138,7 +139,7 @@ impl QemuGuest {
     async fn eject(&self, drive: u8, force: bool) -> GuestResult<()> {
         let (until, mut was_asked) = (Instant::now() + TRAY_TIMEOUT, false);
         while Instant::now() < until {
-            let running = self.lock_running().await.map_err(GuestOperationError::new)?;
+            let running = self.lock_running().await.map_err(ReplicatedGuestError::new)?;
             if !std::mem::replace(&mut was_asked, true) {
                 self.machine.open_tray(drive, force).await.map_err(error_context("its drive"))?;
             }
@@ -148,7 +149,7 @@ impl QemuGuest {
             drop(running);
             sleep(TRAY_POLL_INTERVAL).await;
         }
-        Err(GuestOperationError::new("the guest is using the CD-ROM and has locked the tray"))
+        Err(ReplicatedGuestError::new("the guest is using the CD-ROM and has locked the tray"))
     }
 
     async fn request_unplug(&self, device: DeviceSlot) -> GuestResult<()> {
@@ -164,9 +165,9 @@ impl QemuGuest {
             }
         }
         if !was_asked {
-            return Err(GuestOperationError::new("the guest is paused and cannot be asked to release it"));
+            return Err(ReplicatedGuestError::new("the guest is paused and cannot be asked to release it"));
         }
-        Err(GuestOperationError(format!(
+        Err(ReplicatedGuestError(format!(
             "the guest did not release it within {} s, but may do so later; it may still be booting, or lack a hotplug driver",
             UNPLUG_TIMEOUT.as_secs()
         )))
@@ -174,13 +175,13 @@ impl QemuGuest {
 
     /// Waits until the secondary, if any, would resume with the current devices.
     async fn wait_next_epoch_acked(&self) -> GuestResult<()> {
-        let late = |_| GuestOperationError::new("its secondary is not accepting checkpoints; try again in a moment");
+        let late = |_| ReplicatedGuestError::new("its secondary is not accepting checkpoints; try again in a moment");
         tokio::time::timeout(EPOCH_TIMEOUT, self.drives.wait_next_epoch_acked()).await.map_err(late)
     }
 
     /// Waits until nobody halts the guest, and keeps others from doing so.
     async fn lock_running(&self) -> Result<MutexGuard<'_, ()>, HotplugError> {
-        let paused = || HotplugError::NotAttached(GuestOperationError::new("it is paused now; try again in a moment"));
+        let paused = || HotplugError::NotAttached(ReplicatedGuestError::new("it is paused now; try again in a moment"));
         self.run.lock_running().await.ok_or_else(paused)
     }
 }

@@ -15,8 +15,8 @@ use pollux_failpoints::{
 use pollux_memory::PageSet;
 use pollux_qemu::DeviceStateLayout;
 use pollux_replication::{
-    ConsoleLog, EpochHistory, EpochSample, GuestOperationError, GuestResult, MemoryVerifyProgress, NextPairRole,
-    PagedMemory, ReplicableGuest, RetainedMemoryInfo,
+    ConsoleLog, EpochHistory, EpochSample, GuestResult, MemoryVerifyProgress, NextPairRole, PagedMemory,
+    ReplicableGuest, ReplicatedGuestError, RetainedMemoryInfo,
     dirty_page_readers::{DirtyPageReader, FormerPairDirtyPages},
 };
 use pollux_state::{
@@ -101,7 +101,7 @@ impl ReplicableGuest for QemuGuest {
 
     async fn save(&self) -> GuestResult<Bytes> {
         // QEMU flushes its disks for that; they get no requests afterwards.
-        let state = self.machine.save_state().await.map_err(GuestOperationError::with_causes)?;
+        let state = self.machine.save_state().await.map_err(ReplicatedGuestError::with_causes)?;
         self.drives.hand_over(state).await
     }
 
@@ -128,7 +128,7 @@ impl ReplicableGuest for QemuGuest {
         // The pair may have ended meanwhile, before there was anything to release.
         if self.lockstep().last_released >= number {
             self.stop_holding(number).await;
-            return Err(GuestOperationError::new("its secondary is gone"));
+            return Err(ReplicatedGuestError::new("its secondary is gone"));
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl ReplicableGuest for QemuGuest {
             self.machine.screen_gate().seal();
         };
         let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
-        self.drives.end_epoch(epoch, state.map_err(GuestOperationError::with_causes)?).await
+        self.drives.end_epoch(epoch, state.map_err(ReplicatedGuestError::with_causes)?).await
     }
 
     fn can_resume_from(&self, state: &[u8]) -> bool {
@@ -203,7 +203,7 @@ impl ReplicableGuest for QemuGuest {
     }
 
     async fn sample_state(&self) -> GuestResult<Bytes> {
-        self.machine.checkpoint().await.map_err(GuestOperationError::with_causes)
+        self.machine.checkpoint().await.map_err(ReplicatedGuestError::with_causes)
     }
 
     async fn try_state(&self, state: Bytes) -> GuestResult<()> {

@@ -6,7 +6,7 @@
 
 use std::{fs::File, path::Path, sync::Arc};
 
-use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, TransferKind, TransferView};
+use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, ImportExportJobView, TransferKind};
 use pollux_http::{ApiBackend as _, caller::with_caller};
 use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
@@ -19,13 +19,17 @@ use tokio::sync::watch;
 use super::{COPYING, absolute, blocking, export_file::ExportFile, finish_transfer, with_progress};
 use crate::{
     api_helpers::{DaemonApiService, hold_error, reject_on_witness},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     jobs::TransferProgress,
     storage::find_volume,
 };
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn export(&self, name: &str, request: ExportVolume) -> Result<TransferView, ApiError> {
+    pub(in crate::storage) async fn export(
+        &self,
+        name: &str,
+        request: ExportVolume,
+    ) -> Result<ImportExportJobView, ApiError> {
         reject_on_witness(&self.0, "read a volume")?;
         // Reading a volume requires a hold, which needs a quorum.
         self.ensure_current().await.map_err(|error| {

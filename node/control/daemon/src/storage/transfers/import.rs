@@ -7,13 +7,13 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
+use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportExportJobView, ImportVolume, PoolState, TransferKind};
 use pollux_http::{Storage as _, caller::with_caller};
 use pollux_image::{
     DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
 };
 use pollux_state::{
-    ClusterState, Command, Outcome,
+    ApplyOutcome, ClusterState, Command,
     id::{PoolId, VolumeId},
     limits::{SECTOR_BYTES, VOLUME_BYTES},
     validation::{check_name, check_size},
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     api_helpers::{DaemonApiService, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
-    daemon::DaemonContext,
+    daemon_context::DaemonContext,
     jobs::TransferProgress,
     storage::{discard_volumes, find_pool_ids, pools, wait_created},
 };
@@ -65,7 +65,11 @@ impl PreparedImport {
 }
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn import(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
+    pub(in crate::storage) async fn import(
+        &self,
+        name: &str,
+        request: ImportVolume,
+    ) -> Result<ImportExportJobView, ApiError> {
         let prepared = self.prepare_import(&*self.state().await, name, &request).await?;
         let now = self.0.wall.now();
         let reporter = self.0.transfers.begin(TransferKind::Import, name, &request.path, prepared.file_bytes(), now)?;
@@ -141,7 +145,7 @@ impl DaemonApiService {
         }
         let (outcome, index) = submit(&self.0, proposal, None).await?;
         self.wait_applied(index).await;
-        let Outcome::VolumeCreated(volume) = outcome else {
+        let ApplyOutcome::VolumeCreated(volume) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
         };
         Ok(volume)

@@ -11,7 +11,7 @@ mod vm_from_iso;
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, ErrorCode, TransferView};
+use pollux_api::{ApiError, ErrorCode, ImportExportJobView};
 use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
 use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
@@ -84,7 +84,7 @@ fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
             None => error.volume(&view.volume),
         });
     });
-    let TransferView { volume, path, written_bytes, error, .. } = reporter.borrow().clone();
+    let ImportExportJobView { volume, path, written_bytes, error, .. } = reporter.borrow().clone();
     match error {
         None => tracing::info!(volume, path, written = written_bytes, "an import or export has finished"),
         Some(error) => tracing::warn!(volume, path, %error, "an import or export has failed"),

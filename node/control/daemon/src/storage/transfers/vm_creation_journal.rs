@@ -19,7 +19,7 @@ use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use serde::{Deserialize, Serialize};
 
 use super::blocking;
-use crate::{daemon::DaemonContext, storage::discard_volumes};
+use crate::{daemon_context::DaemonContext, storage::discard_volumes};
 
 /// File extension of journals.
 const EXTENSION: &str = "json";

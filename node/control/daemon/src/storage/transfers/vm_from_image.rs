@@ -10,8 +10,8 @@
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use pollux_api::{
-    ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, PoolState,
-    PoolView, TransferKind, TransferView, VmImage,
+    ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm,
+    ImportVolume, NewVmImageSource, PoolState, PoolView, TransferKind,
 };
 use pollux_http::{Storage as _, caller::with_caller};
 use pollux_state::{
@@ -26,7 +26,7 @@ use crate::{
     jobs::TransferProgress,
     storage::{
         find_pool_ids,
-        nvram::{FIRMWARE, NvramVolume},
+        nvram::{FIRMWARE, PlannedNvramVolume},
     },
 };
 
@@ -60,13 +60,16 @@ impl DaemonApiService {
         Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools: find_pool_ids(state, &pools)? })
     }
 
-    pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
+    pub(in crate::storage) async fn create_from_image(
+        &self,
+        request: ImportVm,
+    ) -> Result<ImportExportJobView, ApiError> {
         let ImportVm { mut vm, image, seed } = request;
         let (state, name, path) = (self.state().await, vm.name.clone(), image.path.clone());
         check_name_free(&state, &name)?;
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
         let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
-        let VmImage { format, size_bytes, bytes_max, .. } = image;
+        let NewVmImageSource { format, size_bytes, bytes_max, .. } = image;
         let import = ImportVolume { path: path.clone(), format, changes: Vec::new(), pools, size_bytes, bytes_max };
         let disk = self.prepare_import(&state, &name, &import).await?;
         let seed = match seed.zip(seed_name.as_deref()) {
@@ -90,7 +93,7 @@ impl DaemonApiService {
         vm: CreateVm,
         parts: NewVmVolumePlan,
         path: &str,
-    ) -> Result<TransferView, ApiError> {
+    ) -> Result<ImportExportJobView, ApiError> {
         let imported = parts.images.iter().chain(&parts.seed).map(PreparedImport::create);
         let volumes: Vec<Command> = parts.empty.clone().into_iter().chain(imported).collect();
         let then = dry_run_commands(&self.0, state, &volumes)?;
@@ -114,7 +117,7 @@ impl DaemonApiService {
         &self,
         vm: CreateVm,
         parts: NewVmVolumePlan,
-        nvram: &[NvramVolume],
+        nvram: &[PlannedNvramVolume],
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {
         let mut journal = VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), &vm.name);
@@ -133,7 +136,7 @@ impl DaemonApiService {
         &self,
         mut vm: CreateVm,
         parts: NewVmVolumePlan,
-        nvram: &[NvramVolume],
+        nvram: &[PlannedNvramVolume],
         journal: &mut VmCreationJournal,
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {

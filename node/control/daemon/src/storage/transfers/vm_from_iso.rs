@@ -1,8 +1,8 @@
 //! Creates a VM from installer ISOs: the ISOs, an empty disk, then the VM, like [one from an image](super::vm).
 
 use pollux_api::{
-    ApiError, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportVolume, InstallVm, TransferView,
-    WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+    ApiError, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportExportJobView, ImportVolume,
+    InstallVm, WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
 };
 use pollux_state::{
     ClusterState, Command,
@@ -20,7 +20,10 @@ fn is_file(iso: &str) -> bool {
 }
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn create_with_installer(&self, request: InstallVm) -> Result<TransferView, ApiError> {
+    pub(in crate::storage) async fn create_with_installer(
+        &self,
+        request: InstallVm,
+    ) -> Result<ImportExportJobView, ApiError> {
         let InstallVm { mut vm, discs: isos, disk_bytes, pools } = request;
         if isos.is_empty() || isos.len() + vm.discs.len() > CDROM_DRIVES.into() {
             let message =

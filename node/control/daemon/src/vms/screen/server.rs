@@ -15,8 +15,8 @@ use pollux_vnc::VncMessageToQemu;
 use tokio::{sync::Mutex, time::sleep};
 use tokio_util::codec::Framed;
 
-use super::frames;
-use crate::daemon::DaemonContext;
+use super::relay_framing;
+use crate::daemon_context::DaemonContext;
 
 /// Pause after a key. The guest's keyboard holds five strokes, and drops further ones.
 const KEY_PAUSE: Duration = Duration::from_millis(12);
@@ -100,7 +100,7 @@ async fn forward_input<E>(
 ) -> Option<()> {
     loop {
         let frame = incoming.next().await?.ok()?;
-        let (input, is_key) = match frames::decode(&frame)? {
+        let (input, is_key) = match relay_framing::decode(&frame)? {
             VncMessageToQemu::Control(message) => {
                 screen.send(&message).await.ok()?;
                 continue;
@@ -111,7 +111,7 @@ async fn forward_input<E>(
         while !guest.send_input(screen, &input).await.ok()? {
             // Meanwhile the peer may disconnect and resend this to the next machine, or request screen updates.
             if let Ok(frame) = tokio::time::timeout(RETRY_DELAY, incoming.next()).await {
-                let VncMessageToQemu::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
+                let VncMessageToQemu::Control(message) = relay_framing::decode(&frame?.ok()?)? else { return None };
                 screen.send(&message).await.ok()?;
             }
         }

@@ -21,10 +21,10 @@ use tokio::{
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use super::{
-    frames::{self, PIPE_BYTES, ScreenRequest},
+    relay_framing::{self, PIPE_BYTES, ScreenRequest},
     server,
 };
-use crate::daemon::DaemonContext;
+use crate::daemon_context::DaemonContext;
 
 /// Time without a machine after which the screen goes black: longer than a failover, and shorter than a restart on another host.
 const BLANK_AFTER: Duration = Duration::from_secs(3);
@@ -219,7 +219,7 @@ impl VncRelaySession {
         while let VncUpstream::Open(session) = &mut self.link
             && let Some(message) = self.relay.for_machine()
         {
-            if !matches!(timeout(OWNER_TIMEOUT, session.send(frames::encode(message))).await, Ok(Ok(()))) {
+            if !matches!(timeout(OWNER_TIMEOUT, session.send(relay_framing::encode(message))).await, Ok(Ok(()))) {
                 self.reconnect(false, RETRY_DELAY);
             }
         }

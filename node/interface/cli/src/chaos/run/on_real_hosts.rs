@@ -2,7 +2,7 @@
 
 use pollux_api::FaultForecast;
 use pollux_chaos::{
-    cancellation_flag::CancellationFlag, judge::record::ChaosRunRecord, live_run::RealHostChaosRun,
+    cancellation_flag::ChaosRunCancellationFlag, judge::record::ChaosRunRecord, live_run::RealHostChaosRun,
     options::ChaosRunOptions, scenario::schedule::ScenarioPlayback, signals::run_gracefully,
 };
 
@@ -32,7 +32,7 @@ pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Resul
     let (out, time) = (options.out_for(seed), options.time_for(&file));
 
     let (wanted, to) = (options.clone(), out.clone());
-    let work = move |interrupt: &CancellationFlag| -> Result<ChaosRunOutcome, CliError> {
+    let work = move |interrupt: &ChaosRunCancellationFlag| -> Result<ChaosRunOutcome, CliError> {
         let exercise = RealHostChaosRun::prepare(setting, file, seed, interrupt)?;
         let plan = exercise.plan()?;
         if wanted.dry_run {

@@ -24,19 +24,19 @@ use serde_json::{Value, json};
 
 use super::{ApiContract, NULLABLE, REQUIRED, json_shape::JsonShape};
 
-use crate::{exit::CliError, operation_progress, output, top::ClusterOverview};
+use crate::{exit::CliError, operation_progress, output, top::TopRefreshData};
 
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11)), 7700);
 
 /// An object accepted as input.
-pub(super) struct ApiInputObject {
+pub(super) struct CompatTestInputObject {
     pub(super) name: &'static str,
     pub(super) shape: JsonShape,
     /// Paths of its required fields.
     required: Vec<String>,
 }
 
-fn input<T: DeserializeOwned>(name: &'static str) -> ApiInputObject {
+fn input<T: DeserializeOwned>(name: &'static str) -> CompatTestInputObject {
     let shape = JsonShape::of::<T>();
     let example = shape.example();
     let mut required = Vec::new();
@@ -48,7 +48,7 @@ fn input<T: DeserializeOwned>(name: &'static str) -> ApiInputObject {
             required.push(pointer.replace("/0", "[]").replace('/', "."));
         }
     });
-    ApiInputObject { name, shape, required }
+    CompatTestInputObject { name, shape, required }
 }
 
 /// Calls `each` with the JSON pointer of every field in `value`, however deep.
@@ -67,19 +67,19 @@ fn each_field(value: &Value, at: &str, each: &mut impl FnMut(&str)) {
 }
 
 /// All input objects.
-pub(super) fn all_inputs() -> Vec<ApiInputObject> {
+pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
     vec![
-        input::<AbortFaults>("abort-faults"),
-        input::<AcceptReplica>("accept-replica"),
+        input::<AbortChaosRequest>("abort-faults"),
+        input::<AcceptStaleReplicaRequest>("accept-replica"),
         input::<AddPool>("add-pool"),
         input::<AddReplica>("add-replica"),
         input::<AddUser>("add-user"),
-        input::<SetUser>("set-user"),
-        input::<BeginUpload>("begin-upload"),
+        input::<SetUserRole>("set-user"),
+        input::<ReserveUploadRequest>("begin-upload"),
         input::<AllowFaults>("allow-faults"),
         input::<AttachVolume>("attach-volume"),
         input::<ConsoleQuery>("console-query"),
-        input::<Balance>("balance"),
+        input::<BalanceVmsRequest>("balance"),
         input::<CloneSnapshot>("clone-snapshot"),
         input::<CreateNic>("create-nic"),
         input::<CreateVm>("create-vm"),
@@ -88,7 +88,7 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
         input::<DeleteVolume>("delete-volume"),
         input::<DrainNode>("drain-node"),
         input::<ExportVolume>("export-volume"),
-        input::<FailOverVm>("fail-over-vm"),
+        input::<FailoverDrillRequest>("fail-over-vm"),
         input::<GrowVolume>("grow-volume"),
         input::<ImportVm>("import-vm"),
         input::<InstallVm>("install-vm"),
@@ -96,15 +96,15 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
         input::<EjectDisc>("eject-disc"),
         input::<ImportVolume>("import-volume"),
         input::<InjectFault>("inject-fault"),
-        input::<LabelNode>("label-node"),
+        input::<SetNodeLabelsRequest>("label-node"),
         input::<MigrateVm>("migrate-vm"),
         input::<MoveVolume>("move-volume"),
-        input::<PlaceVm>("place-vm"),
+        input::<SetVmAffinity>("place-vm"),
         input::<Preflight>("preflight-vm"),
-        input::<ProtectVm>("protect-vm"),
+        input::<SetVmProtectionRequest>("protect-vm"),
         input::<ReadQuery>("read-query"),
-        input::<ReleaseVm>("release-vm"),
-        input::<SetHealing>("set-healing"),
+        input::<ReleaseLostVmRequest>("release-vm"),
+        input::<SetHaRestartMode>("set-healing"),
         input::<RemoveNode>("remove-node"),
         input::<SnapshotRef>("snapshot-ref"),
         input::<StartVm>("start-vm"),
@@ -117,7 +117,7 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
         input::<RenameVolume>("rename-volume"),
         input::<SetVolume>("set-volume"),
         input::<TakeBack>("take-back-vm"),
-        input::<TokenRequest>("token-request"),
+        input::<JoinTokenRequest>("token-request"),
         input::<VerifyVolume>("verify-volume"),
         input::<VmSpecFile>("vm-file"),
     ]
@@ -154,8 +154,8 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("lab-down", JsonShape::from_example(&json!({ "name": "x", "was_up": true }))),
         ("lab-env", JsonShape::from_example(&json!({ "POLLUX_DIR": "x", "POLLUX_SOCKET": "x" }))),
         ("lab-web", JsonShape::from_example(&json!({ "url": "x", "key": "x" }))),
-        ("balanced", JsonShape::of::<BalanceView>()),
-        ("cloned", JsonShape::of::<ClonedView>()),
+        ("balanced", JsonShape::of::<LoadBalancePlanView>()),
+        ("cloned", JsonShape::of::<SnapshotCloneResultView>()),
         ("drain-plan", JsonShape::of::<DrainPlan>()),
         ("healing", JsonShape::of::<HealingView>()),
         ("lockstep-preflight", JsonShape::of::<LockstepPreflight>()),
@@ -172,20 +172,20 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("removed-node", JsonShape::of::<RemovedView>()),
         ("snapshot", JsonShape::of::<SnapshotView>()),
         ("taken-cluster", JsonShape::from_example(&json!(taken))),
-        ("token", JsonShape::of::<TokenView>()),
-        ("access", JsonShape::of::<AccessView>()),
-        ("key", JsonShape::of::<KeyView>()),
-        ("upload", JsonShape::of::<UploadView>()),
+        ("token", JsonShape::of::<JoinTokenView>()),
+        ("access", JsonShape::of::<RemoteAccessView>()),
+        ("key", JsonShape::of::<IssuedUserKeyView>()),
+        ("upload", JsonShape::of::<UploadedFileView>()),
         ("usage", JsonShape::of::<UsageView>()),
-        ("used", JsonShape::of::<Usage>()),
+        ("used", JsonShape::of::<ResourceUsageSample>()),
         ("user", JsonShape::of::<UserView>()),
-        ("top", JsonShape::of::<ClusterOverview>()),
-        ("transfer", JsonShape::of::<TransferView>()),
+        ("top", JsonShape::of::<TopRefreshData>()),
+        ("transfer", JsonShape::of::<ImportExportJobView>()),
         ("verification", JsonShape::of::<VerificationView>()),
         ("vm", JsonShape::of::<VmView>()),
         ("vm-log", JsonShape::from_example(&json!({ "name": "x", "next": 1, "text": "x" }))),
         ("volume", JsonShape::of::<VolumeView>()),
-        ("why", JsonShape::of::<WhyView>()),
+        ("why", JsonShape::of::<PlacementExplanationView>()),
     ]
 }
 
@@ -199,7 +199,7 @@ fn ended_operation() -> JsonShape {
     let optional = |(name, shape): (String, JsonShape)| match name.as_str() {
         "operation" => (name, shape),
         // An example does not reveal which fields are optional.
-        "report" => (name, JsonShape::Nullable(Box::new(JsonShape::of::<ReportView>()))),
+        "report" => (name, JsonShape::Nullable(Box::new(JsonShape::of::<MigrationStatsView>()))),
         _ => (name, JsonShape::Nullable(Box::new(shape))),
     };
     JsonShape::Object(fields.into_iter().map(optional).collect())
@@ -248,7 +248,7 @@ pub(super) fn current() -> ApiContract {
     for (name, shape) in all_outputs() {
         shape.describe(name, &mut |part, fact| contract.add(part, fact));
     }
-    for ApiInputObject { name, shape, required } in all_inputs() {
+    for CompatTestInputObject { name, shape, required } in all_inputs() {
         // For inputs, the list of required fields covers this.
         shape.describe(name, &mut |part, fact| {
             if fact != NULLABLE {

@@ -26,7 +26,7 @@ use crate::output::note;
 const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum VncViewerProcessError {
+pub(super) enum DesktopVncViewerError {
     #[error("POLLUX_VIEWER: {0}")]
     Spawn(#[source] io::Error),
     #[error("the viewer exited with {0}; use `--port 5900` for another viewer")]
@@ -59,7 +59,7 @@ pub(super) async fn serve(
     name: &str,
     port: Option<u16>,
     password: Option<VncPassword>,
-) -> Result<(), VncViewerProcessError> {
+) -> Result<(), DesktopVncViewerError> {
     let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
     let path = private.path().join("screen");
     let (endpoint, mut child) = match port {
@@ -96,7 +96,7 @@ pub(super) async fn serve(
             Some(_) = viewers.join_next() => {}
             status = closed => return match status? {
                 status if status.success() => Ok(()),
-                status => Err(VncViewerProcessError::Exited(status)),
+                status => Err(DesktopVncViewerError::Exited(status)),
             },
             _ = tokio::signal::ctrl_c() => return Ok(()),
             _ = hung_up.recv() => return Ok(()),
@@ -117,10 +117,10 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Starts a viewer, if there is one and a desktop for it.
-fn start_viewer(path: &Path) -> Result<Option<Child>, VncViewerProcessError> {
+fn start_viewer(path: &Path) -> Result<Option<Child>, DesktopVncViewerError> {
     let start = |program: OsString| Command::new(program).arg(path).stdin(Stdio::null()).kill_on_drop(true).spawn();
     if let Some(chosen) = env::var_os("POLLUX_VIEWER") {
-        return start(chosen).map(Some).map_err(VncViewerProcessError::Spawn);
+        return start(chosen).map(Some).map_err(DesktopVncViewerError::Spawn);
     }
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| env::var_os(name).is_some());
     Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))

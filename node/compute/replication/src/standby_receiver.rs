@@ -30,7 +30,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use checkpoint::{HandoverGuestState, ReceivedEpoch, SecondaryCheckpoint};
+use checkpoint::{ReceivedEpoch, SecondaryCheckpoint, SecondaryHandoverState};
 
 pub use checkpoint::PreviousPairGuestCopy;
 
@@ -236,7 +236,8 @@ impl ReplicationSink {
     /// This node has become the owner as a successor. Like [`Self::close`], but the device state is the one that was handed over. Returns
     /// the beginning of the next pair, and the event with the measurements; `None`: nothing was handed over.
     pub async fn promote(&self) -> Option<(PreviousPairFinalEpoch, VmEvent)> {
-        let HandoverGuestState { epoch, state, report, at, since } = self.session.close().await?.take_final_state()?;
+        let SecondaryHandoverState { epoch, state, report, at, since } =
+            self.session.close().await?.take_final_state()?;
         self.session.cancel.cancel();
         *self.session.state.lock() = Some((state, since));
         Some((PreviousPairFinalEpoch { epoch, paused: None }, VmEvent::AllReceived { report, at }))

@@ -16,12 +16,12 @@ use crate::{
 pub(crate) struct ReleasingRole {
     generation: Generation,
     cause: VmStopCause,
-    disks: DiskFlushState,
+    disks: VmReleaseDiskFlushState,
 }
 
 /// Whether the disks are ready for their next user. After [`VmCommand::Release`] any node may open them immediately.
 #[derive(Debug, PartialEq, Eq)]
-enum DiskFlushState {
+enum VmReleaseDiskFlushState {
     Dirty,
     Flushing,
     /// Ready, or not worth waiting for: an operation in progress might never end.
@@ -31,17 +31,17 @@ enum DiskFlushState {
 impl ReleasingRole {
     /// For a guest in any state.
     pub(crate) fn enter(generation: Generation, cause: VmStopCause) -> RoleTransition {
-        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Flushed }))
+        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: VmReleaseDiskFlushState::Flushed }))
     }
 
     /// For a guest that has powered itself off.
     pub(crate) fn enter_powered_off(generation: Generation, cause: VmStopCause) -> RoleTransition {
-        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Dirty }))
+        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: VmReleaseDiskFlushState::Dirty }))
     }
 
     pub(crate) fn handle(&mut self, event: &VmEvent) {
         if *event == VmEvent::DisksFlushed {
-            self.disks = DiskFlushState::Flushed;
+            self.disks = VmReleaseDiskFlushState::Flushed;
         }
     }
 
@@ -71,15 +71,15 @@ impl ReleasingRole {
         }
         // A forced stop does not wait for a disk.
         if record.desired == (DesiredVmState::Stopped { force: true }) {
-            self.disks = DiskFlushState::Flushed;
+            self.disks = VmReleaseDiskFlushState::Flushed;
         }
         match self.disks {
-            DiskFlushState::Dirty => {
-                self.disks = DiskFlushState::Flushing;
+            VmReleaseDiskFlushState::Dirty => {
+                self.disks = VmReleaseDiskFlushState::Flushing;
                 fx.push(VmEffect::FlushDisks);
             }
-            DiskFlushState::Flushing => {}
-            DiskFlushState::Flushed => {
+            VmReleaseDiskFlushState::Flushing => {}
+            VmReleaseDiskFlushState::Flushed => {
                 let (incarnation, cause) = (me.incarnation, self.cause.clone());
                 core.propose(fx, VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause });
             }

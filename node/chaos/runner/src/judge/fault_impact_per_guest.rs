@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::{
-    cluster::cli_json::Failovers,
+    cluster_status::cli_json::Failovers,
     judge::{
         operator_actions::OperatorImpact,
         outage_phases,
-        pre_fault::PreFaultState,
+        pre_fault::PreFaultGuestState,
         probe_verdict::describe_losses,
         record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck, VmSighting},
     },
@@ -29,7 +29,7 @@ const RECORD_DELAY_MS: u64 = 3_000;
 #[derive(Clone, Debug)]
 pub struct GuestInFaultRound {
     /// Right before the fault.
-    pub pre_fault: PreFaultState,
+    pub pre_fault: PreFaultGuestState,
     /// An operator's effects on it.
     pub impact: OperatorImpact,
     /// When it was last assigned to a node, in Unix milliseconds; `None` if the cluster did not recover.
@@ -137,7 +137,7 @@ mod tests {
 
     /// A guest on n1.
     fn case(protection: LabGuestProtection, change: impl FnOnce(&mut GuestInFaultRound)) -> GuestInFaultRound {
-        let pre_fault = PreFaultState { node: "n1".into(), protection, paired: protection == Lockstep };
+        let pre_fault = PreFaultGuestState { node: "n1".into(), protection, paired: protection == Lockstep };
         let (impact, observed, failovers) = Default::default();
         let mut case = GuestInFaultRound { pre_fault, impact, since: Some(10_000), observed, failovers };
         change(&mut case);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::guest::{self, *};
 use pollux_memory::GuestMemory;
-use pollux_net::QemuTapWire;
+use pollux_net::NicPortQemuEndpoint;
 use pollux_qemu::{
     MachineConfig, QemuLaunchPurpose, QemuMachine, VirtioOptions, initializing_devices, known_virtio_options,
 };
@@ -119,7 +119,7 @@ async fn start(
     memory: &GuestMemory,
     role: QemuLaunchPurpose,
     short_states: bool,
-) -> (QemuMachine, QemuTapWire) {
+) -> (QemuMachine, NicPortQemuEndpoint) {
     let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
     start_with(fixture, memory, role, virtio, true).await
 }
@@ -130,7 +130,7 @@ async fn start_with(
     role: QemuLaunchPurpose,
     virtio: VirtioOptions,
     offloads: bool,
-) -> (QemuMachine, QemuTapWire) {
+) -> (QemuMachine, NicPortQemuEndpoint) {
     let (nic, wire) = guest::nic(1, offloads).await;
     let boot = sector(&fixture.path("driver"), &disk());
     let launch = MachineConfig { boot, virtio, nics: vec![nic], ..fixture.config(memory, Sector, role) };
@@ -157,7 +157,7 @@ async fn nic_initializes_until_queues_are_enabled() {
 const FRAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for the guest's frame, skipping announcements.
-async fn sends_frame(mut wire: QemuTapWire) -> bool {
+async fn sends_frame(mut wire: NicPortQemuEndpoint) -> bool {
     while let Some(frame) = guest::frame(&mut wire, FRAME_TIMEOUT).await {
         if frame.iter().all(|byte| *byte == 0) {
             return true;

@@ -16,7 +16,7 @@ use crate::{
     error::PeerSessionOpenError,
     framing::{self, RpcResponse, RpcResponseReadError},
     service_trait::TrafficClass,
-    stream::{self, RecvStream, SendStream, SessionStreamError},
+    stream::{self, PeerLinkStreamError, RecvStream, SendStream},
 };
 
 impl QuicEndpoint {
@@ -40,7 +40,7 @@ impl QuicEndpoint {
         }
         let deadline = deadline.min(limits::DEADLINE_MAX);
         let until = Instant::now() + deadline;
-        let mut lost = SessionStreamError::Closed;
+        let mut lost = PeerLinkStreamError::Closed;
         for _ in 0..2 {
             let connection = dial::connection(self.shared(), to, TrafficClass::Bulk, until)
                 .await
@@ -69,7 +69,7 @@ impl QuicEndpoint {
 }
 
 enum PeerSessionRequestError {
-    NotOpened(SessionStreamError),
+    NotOpened(PeerLinkStreamError),
     Response(RpcResponseReadError),
 }
 
@@ -84,7 +84,7 @@ async fn request_session(
     send.set_priority(priority);
     match framing::write_request(&mut send, opening, header).await {
         // The receiver does not want the rest; its answer has the reason.
-        Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}
+        Ok(()) | Err(PeerLinkStreamError::Abandoned(_)) => {}
         Err(error) => return Err(PeerSessionRequestError::Response(RpcResponseReadError::Stream(error))),
     }
     let answer = framing::read_response(&mut recv, 0).await.map_err(PeerSessionRequestError::Response)?;

@@ -18,11 +18,11 @@ use pollux_bench::{ChildGuard, RandomData};
 use pollux_chaos::lab::teardown_watchdog::TeardownWatchdog;
 use pollux_disk::{IoEngineKind, Pool};
 use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabName, LabNamespaceHost};
-use pollux_link::{ClusterCa, PeerRole};
-use pollux_volume::ReplicaPath;
+use pollux_link::{ClusterCa, PeerMembershipRole};
+use pollux_volume::LocalReplicaOpenParams;
 use pollux_wire::id::{ClusterId, NodeId};
 
-use crate::{case::FioCase, server::BenchedBlockServer};
+use crate::{case::FioCase, servers_under_test::BenchedBlockServer};
 
 /// The name of each replica in its pool.
 pub(crate) const NAME: &str = "bench";
@@ -123,7 +123,7 @@ impl VolumeBenchWorkspace {
         for file in files {
             fs::create_dir(self.pool(*file))?;
             let pool = Pool::open(&self.pool(*file))?;
-            ReplicaPath { pool, name: NAME.to_owned(), engine: IoEngineKind::Best, rewind: None }
+            LocalReplicaOpenParams { pool, name: NAME.to_owned(), engine: IoEngineKind::Best, rewind: None }
                 .create(file.size())?;
             outs.push((fs::File::options().write(true).open(self.data(*file))?, file.size()));
         }
@@ -152,7 +152,7 @@ impl VolumeBenchWorkspace {
         for node in 1..=NODES {
             let name = format!("n{node}");
             fs::create_dir(self.identity(node))?;
-            authority.identity(NodeId(node.into()), &name, PeerRole::Member)?.save(&self.identity(node))?;
+            authority.identity(NodeId(node.into()), &name, PeerMembershipRole::Member)?.save(&self.identity(node))?;
             cables.apply(&lab, &[&lab.host(&name)?])?;
         }
         Ok(())

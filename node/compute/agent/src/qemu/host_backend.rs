@@ -11,12 +11,12 @@ use pollux_api::Obstacle;
 use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, HostCpuInfo, QemuSpawnError, UefiFirmware, kvm_usable, qemu_version, tsc, x86_64_level,
+    Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuSpawnError, kvm_usable, qemu_version, tsc, x86_64_level,
 };
-use pollux_replication::{GuestOperationError, GuestResult};
+use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
     id::VmId,
-    node::{HostInfo, HostTscInfo},
+    node::{HostCapabilities, HostTscInfo},
     vm::VmSpec,
 };
 use pollux_wire::rpc_error_codes::error_chain;
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     hypervisor_traits::VolumeProvider,
     ignore_not_found,
-    platform::{KeptGuestStoreConfig, VmPlatform},
+    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
 
 impl QemuGuestLauncher {
@@ -49,7 +49,7 @@ impl QemuGuestLauncher {
     /// # Errors
     /// The reason why there is none.
     pub fn uefi(&self, secure_boot: bool) -> Result<&str, &FirmwareError> {
-        self.factory.uefi.get(secure_boot).map(UefiFirmware::build_id)
+        self.factory.uefi.get(secure_boot).map(InstalledUefiFirmware::build_id)
     }
 
     /// Guest isolation features that are unavailable, each with a keyword and the reason.
@@ -71,20 +71,20 @@ impl QemuGuestLauncher {
     /// Tests whether the writes of guests can be tracked: the kernel may not support it, or may not permit it to this
     /// daemon or its QEMU. The error is the reason, with the remedy.
     async fn try_tracking(&self) -> GuestResult<()> {
-        pollux_memory::preflight().map_err(GuestOperationError::new)?;
+        pollux_memory::preflight().map_err(ReplicatedGuestError::new)?;
         let factory = &self.factory;
         match factory.spawner.probe_tracking(factory.binary.clone(), factory.users.for_vm(VmId(0))).await {
-            Err(QemuSpawnError::Untracked { source, .. }) => Err(GuestOperationError::new(source)),
-            Err(error) => Err(GuestOperationError(error_chain(&error))),
+            Err(QemuSpawnError::Untracked { source, .. }) => Err(ReplicatedGuestError::new(source)),
+            Err(error) => Err(ReplicatedGuestError(error_chain(&error))),
             Ok(()) => Ok(()),
         }
     }
 }
 
 #[async_trait]
-impl VmPlatform for QemuGuestLauncher {
+impl HostHypervisorBackend for QemuGuestLauncher {
     /// Values that cannot be determined stay empty, and are logged.
-    async fn probe_host(&self, mut info: HostInfo) -> HostInfo {
+    async fn probe_host(&self, mut info: HostCapabilities) -> HostCapabilities {
         info.qemu = match qemu_version(self.binary()).await {
             // The whole text: a build that a distribution did not name is identified only by its number.
             Ok(version) => version.to_string(),

@@ -19,17 +19,17 @@ use pollux_agent::{
         ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
         HotplugError, KeptGuestInfo, VolumeProvider,
     },
-    platform::{KeptGuestStoreConfig, VmPlatform},
+    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
 use pollux_api::Obstacle;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_replication::{
-    ConsoleLog, GuestOperationError, PagedMemory, ReplicableGuest,
+    ConsoleLog, PagedMemory, ReplicableGuest, ReplicatedGuestError,
     dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
 };
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
-    node::HostInfo,
+    node::HostCapabilities,
     vm::{HotpluggableDevice, VmSpec},
 };
 use tokio::sync::{mpsc, watch};
@@ -90,7 +90,7 @@ impl FakeHosts {
     }
 
     /// The fake host of `node`.
-    pub(crate) fn host(&self, node: &str) -> Arc<dyn VmPlatform> {
+    pub(crate) fn host(&self, node: &str) -> Arc<dyn HostHypervisorBackend> {
         Arc::new(FakeHost { node: node.to_owned(), hosts: self.clone(), disks: OnceLock::new() })
     }
 }
@@ -103,18 +103,18 @@ struct FakeHost {
 
 #[async_trait]
 impl GuestLauncher for FakeHost {
-    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, ReplicatedGuestError> {
         let broken = self.hosts.state.borrow().start_errors.get(&self.node).cloned();
         if let Some(why) = broken {
-            return Err(GuestOperationError(why));
+            return Err(ReplicatedGuestError(why));
         }
         let memory = GuestMemory::create(&order.spec.name, order.spec.memory_mib << 20)
-            .map_err(|error| GuestOperationError(error.to_string()))?;
+            .map_err(|error| ReplicatedGuestError(error.to_string()))?;
         if order.from == GuestInitialState::Boot {
             memory.write_page(0, &[1; 4096]);
             self.hosts.change(|state| *state.boots.entry(order.spec.name.clone()).or_default() += 1);
         }
-        Ok(Arc::new(FakeGuest {
+        Ok(Arc::new(DaemonTestFakeGuest {
             hosts: self.hosts.clone(),
             disks: self.disks.get().cloned(),
             memory: Arc::new(memory),
@@ -137,10 +137,10 @@ impl GuestLauncher for FakeHost {
 }
 
 #[async_trait]
-impl VmPlatform for FakeHost {
-    async fn probe_host(&self, facts: HostInfo) -> HostInfo {
+impl HostHypervisorBackend for FakeHost {
+    async fn probe_host(&self, facts: HostCapabilities) -> HostCapabilities {
         let memory_mib = self.hosts.state.borrow().memory_mib.get(&self.node).copied().unwrap_or(facts.memory_mib);
-        HostInfo { qemu: "QEMU emulator version 10.0.2".into(), accelerator: "tcg".into(), memory_mib, ..facts }
+        HostCapabilities { qemu: "QEMU emulator version 10.0.2".into(), accelerator: "tcg".into(), memory_mib, ..facts }
     }
 
     /// Reports only the configured blockers; start errors appear at launch.
@@ -176,7 +176,7 @@ impl VmPlatform for FakeHost {
     fn close(&self) {}
 }
 
-struct FakeGuest {
+struct DaemonTestFakeGuest {
     hosts: FakeHosts,
     disks: Option<Arc<dyn VolumeProvider>>,
     memory: Arc<GuestMemory>,
@@ -186,7 +186,7 @@ struct FakeGuest {
     written: watch::Sender<u64>,
 }
 
-impl FakeGuest {
+impl DaemonTestFakeGuest {
     fn print_to_console(&self, text: &[u8]) {
         let end = {
             let mut console = self.console.lock();
@@ -198,29 +198,29 @@ impl FakeGuest {
 }
 
 #[async_trait]
-impl ReplicableGuest for FakeGuest {
+impl ReplicableGuest for DaemonTestFakeGuest {
     fn memory(&self) -> Arc<dyn PagedMemory> {
         self.memory.clone()
     }
 
-    async fn populated(&self) -> Result<PageSet, GuestOperationError> {
+    async fn populated(&self) -> Result<PageSet, ReplicatedGuestError> {
         // The sender lives as long as this.
         let _ = self.hosts.state.subscribe().wait_for(|state| !state.stall_copy).await;
         let mut pages = PageSet::empty(self.memory.pages());
-        let written = self.memory.data_ranges().map_err(|error| GuestOperationError(error.to_string()))?;
+        let written = self.memory.data_ranges().map_err(|error| ReplicatedGuestError(error.to_string()))?;
         written.into_iter().for_each(|range| pages.insert_range(range));
         Ok(pages)
     }
 
-    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
+    async fn track(&self) -> Result<DirtyPageReader, ReplicatedGuestError> {
         Ok(DirtyPageReaders::default().subscribe())
     }
 
-    async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestOperationError> {
+    async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), ReplicatedGuestError> {
         Ok(())
     }
 
-    async fn save(&self) -> Result<Bytes, GuestOperationError> {
+    async fn save(&self) -> Result<Bytes, ReplicatedGuestError> {
         Ok(Bytes::from_static(b"device state"))
     }
 
@@ -238,7 +238,7 @@ impl ReplicableGuest for FakeGuest {
 }
 
 #[async_trait]
-impl Guest for FakeGuest {
+impl Guest for DaemonTestFakeGuest {
     async fn resume(&self, _: Generation) -> Result<(), GuestResumeError> {
         if !self.runs.swap(true, Ordering::AcqRel) {
             self.print_to_console(b"ready\n");
@@ -246,7 +246,7 @@ impl Guest for FakeGuest {
         Ok(())
     }
 
-    async fn pause(&self) -> Result<(), GuestOperationError> {
+    async fn pause(&self) -> Result<(), ReplicatedGuestError> {
         self.runs.store(false, Ordering::Release);
         Ok(())
     }
@@ -255,7 +255,7 @@ impl Guest for FakeGuest {
 
     async fn announce(&self) {}
 
-    async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
+    async fn throttle(&self, _: u8) -> Result<(), ReplicatedGuestError> {
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Guest for FakeGuest {
         std::future::pending().await
     }
 
-    async fn power_button(&self) -> Result<(), GuestOperationError> {
+    async fn power_button(&self) -> Result<(), ReplicatedGuestError> {
         let FakeHostState { ignores_shutdown, hang, .. } = self.hosts.state();
         if !ignores_shutdown && self.stalled_volumes().is_empty() {
             // A discarded machine has no receiver.
@@ -272,7 +272,7 @@ impl Guest for FakeGuest {
         Ok(())
     }
 
-    async fn load(&self, _: Bytes) -> Result<(), GuestOperationError> {
+    async fn load(&self, _: Bytes) -> Result<(), ReplicatedGuestError> {
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl Guest for FakeGuest {
         let _ = self.events.try_send(GuestEvent::Ended("killed".into()));
     }
 
-    async fn keep(&self, _: Generation) -> Result<(), GuestOperationError> {
+    async fn keep(&self, _: Generation) -> Result<(), ReplicatedGuestError> {
         self.hosts.change(|state| state.kept += 1);
         Ok(())
     }
@@ -291,8 +291,8 @@ impl Guest for FakeGuest {
         self.runs.store(false, Ordering::Release);
     }
 
-    async fn grow(&self, volume: VolumeId) -> Result<(), GuestOperationError> {
-        let disks = self.disks.as_ref().ok_or_else(|| GuestOperationError("there are no disks".into()))?;
+    async fn grow(&self, volume: VolumeId) -> Result<(), ReplicatedGuestError> {
+        let disks = self.disks.as_ref().ok_or_else(|| ReplicatedGuestError("there are no disks".into()))?;
         let size = disks.size(volume)?;
         self.hosts.change(|state| state.grown.push(size));
         Ok(())
@@ -302,12 +302,12 @@ impl Guest for FakeGuest {
         Ok(())
     }
 
-    async fn unplug(&self, _: &VmSpec, _: &HotpluggableDevice, _: bool) -> Result<(), GuestOperationError> {
+    async fn unplug(&self, _: &VmSpec, _: &HotpluggableDevice, _: bool) -> Result<(), ReplicatedGuestError> {
         self.hosts.change(|state| state.unplug_requests += 1);
         let mut state = self.hosts.state.subscribe();
         let released = state.wait_for(|state| !state.blocks_unplug);
         let gone = tokio::time::timeout(UNPLUG_TIMEOUT, released).await.is_ok();
-        if gone { Ok(()) } else { Err(GuestOperationError("the guest has not let go of it".into())) }
+        if gone { Ok(()) } else { Err(ReplicatedGuestError("the guest has not let go of it".into())) }
     }
 
     fn stalled_volumes(&self) -> Vec<(VolumeId, String)> {

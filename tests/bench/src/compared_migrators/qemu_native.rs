@@ -11,7 +11,7 @@ use super::{
     qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
 };
 use crate::{
-    cpu_load::cpu_count,
+    cpu_load_generator::cpu_count,
     migration_case::MigrationCase,
     testbed::{BenchTestbed, node_address},
 };

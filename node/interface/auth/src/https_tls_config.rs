@@ -13,7 +13,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use crate::{ApiKey, HttpsCertificateError, HttpsCredential};
+use crate::{ApiKeyWithCaPin, HttpsCertificateError, HttpsServerKeyAndCert};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(crypto::aws_lc_rs::default_provider())
@@ -33,7 +33,7 @@ fn build_server_config(
 ///
 /// # Errors
 /// The key does not match the certificate.
-pub fn server_config(credential: &HttpsCredential) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
+pub fn server_config(credential: &HttpsServerKeyAndCert) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
     let chain = [&credential.certificate, &credential.authority].map(|der| der.clone().into());
     build_server_config(chain.into(), PrivatePkcs8KeyDer::from(credential.key.clone()).into())
 }
@@ -52,8 +52,8 @@ pub fn server_config_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConf
 ///
 /// # Errors
 /// This program's TLS is broken.
-pub fn client_config(key: ApiKey) -> Result<Arc<ClientConfig>, HttpsCertificateError> {
-    let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
+pub fn client_config(key: ApiKeyWithCaPin) -> Result<Arc<ClientConfig>, HttpsCertificateError> {
+    let verifier = HttpsPinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
 }
@@ -61,12 +61,12 @@ pub fn client_config(key: ApiKey) -> Result<Arc<ClientConfig>, HttpsCertificateE
 /// Trusts the CA that the key pins, for any address, since it signs only its cluster's nodes. Otherwise uses the system
 /// roots.
 #[derive(Debug)]
-struct PinnedCaVerifier {
-    key: ApiKey,
+struct HttpsPinnedCaVerifier {
+    key: ApiKeyWithCaPin,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl PinnedCaVerifier {
+impl HttpsPinnedCaVerifier {
     fn verify_chain(
         &self,
         leaf: &CertificateDer<'_>,
@@ -110,7 +110,7 @@ impl PinnedCaVerifier {
     }
 }
 
-impl ServerCertVerifier for PinnedCaVerifier {
+impl ServerCertVerifier for HttpsPinnedCaVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -164,9 +164,9 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// A node's credential, signed by whoever has this secret, beside the certificate of `authority`.
-    fn credential(secret: u8, authority: &[u8]) -> HttpsCredential {
+    fn credential(secret: u8, authority: &[u8]) -> HttpsServerKeyAndCert {
         let sign = async |request| Ok(HttpsCa::derive("c", [secret; 32]).unwrap().sign(&request, NOW).unwrap());
-        let made = HttpsCredential::new(vec!["n1".into(), "192.0.2.1".into()], authority.to_vec(), NOW, sign);
+        let made = HttpsServerKeyAndCert::new(vec!["n1".into(), "192.0.2.1".into()], authority.to_vec(), NOW, sign);
         let Poll::Ready(made) = pin!(made).poll(&mut Context::from_waker(Waker::noop())) else {
             panic!("nothing waits")
         };
@@ -194,8 +194,8 @@ mod tests {
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         });
-        let key = ApiKey::new(ApiKeySecret::random().unwrap(), b"");
-        let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
+        let key = ApiKeyWithCaPin::new(ApiKeySecret::random().unwrap(), b"");
+        let verifier = HttpsPinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
         let verify = |trusted: &CertificateDer<'_>, name: &str, now| {
             let now = UnixTime::since_unix_epoch(now);
             verifier.verify_foreign(&leaf, &[], vec![trusted.clone()], &name.try_into().unwrap(), now)
@@ -211,9 +211,9 @@ mod tests {
     fn a_key_trusts_the_nodes_of_its_cluster_for_a_year_and_no_others() {
         let certificate = |secret| HttpsCa::derive("c", [secret; 32]).unwrap().certificate().unwrap();
         let (ours, theirs) = (certificate(0xff), certificate(2));
-        let key = ApiKey::new(ApiKeySecret::random().unwrap(), &ours);
-        let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
-        let trusts = |node: &HttpsCredential, now| {
+        let key = ApiKeyWithCaPin::new(ApiKeySecret::random().unwrap(), &ours);
+        let verifier = HttpsPinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
+        let trusts = |node: &HttpsServerKeyAndCert, now| {
             server_config(node).unwrap();
             let (leaf, chain) = (node.certificate.clone().into(), [node.authority.clone().into()]);
             let name = ServerName::try_from("forwarded.example").unwrap();

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use pollux_agent::{IdGenerator, VmActorRegistry, WallClock, platform::VmPlatform};
+use pollux_agent::{IdGenerator, VmActorRegistry, WallClock, platform::HostHypervisorBackend};
 use pollux_image::QemuImg;
-use pollux_link::{ClusterCa, NodeTlsIdentity, PeerRole, QuicEndpoint};
+use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint};
 use pollux_pools::NodeStorage;
 use pollux_raft::Consensus;
 use pollux_state::{ClusterState, id::NodeId};
@@ -39,7 +39,7 @@ pub(crate) struct DaemonContext {
     pub(crate) authority: Option<ClusterCa>,
     pub(crate) consensus: Consensus,
     pub(crate) endpoint: QuicEndpoint,
-    pub(crate) host: Arc<dyn VmPlatform>,
+    pub(crate) host: Arc<dyn HostHypervisorBackend>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) metrics: PrometheusHandle,
     pub(crate) usage_history: Mutex<UsageHistory>,
@@ -79,7 +79,7 @@ impl DaemonContext {
 
     /// True if this node only votes.
     pub(crate) fn is_witness(&self) -> bool {
-        self.identity.role() == PeerRole::Witness
+        self.identity.role() == PeerMembershipRole::Witness
     }
 
     /// The volumes of this node. `None`: the daemon does not manage them yet.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{Balance, BalanceView, HealingView, SetHealing};
+use pollux_api::{BalanceVmsRequest, HealingView, LoadBalancePlanView, SetHaRestartMode};
 
 use crate::{
     CliContext,
@@ -49,14 +49,15 @@ pub(crate) struct BalanceArgs {
 }
 
 pub(crate) async fn pause(context: &CliContext, verb: &PauseHealingArgs) -> Result<(), CliError> {
-    set(context, &SetHealing { pause_s: Some(verb.time.as_secs()), despite_storm_s: None }).await
+    set(context, &SetHaRestartMode { pause_s: Some(verb.time.as_secs()), despite_storm_s: None }).await
 }
 
 pub(crate) async fn resume(context: &CliContext, verb: &ResumeHealingArgs) -> Result<(), CliError> {
-    set(context, &SetHealing { pause_s: None, despite_storm_s: verb.despite_storm.map(|time| time.as_secs()) }).await
+    set(context, &SetHaRestartMode { pause_s: None, despite_storm_s: verb.despite_storm.map(|time| time.as_secs()) })
+        .await
 }
 
-async fn set(context: &CliContext, request: &SetHealing) -> Result<(), CliError> {
+async fn set(context: &CliContext, request: &SetHaRestartMode) -> Result<(), CliError> {
     show(context.format, &context.client.set_healing(request).await?, healing_text)
 }
 
@@ -72,11 +73,11 @@ fn healing_text(view: &HealingView) -> String {
 
 pub(crate) async fn balance(context: &CliContext, verb: &BalanceArgs) -> Result<(), CliError> {
     let begin = if verb.dry_run { 0 } else { MIGRATIONS_PER_RUN };
-    let view = context.client.balance(&Balance { begin }).await?;
+    let view = context.client.balance(&BalanceVmsRequest { begin }).await?;
     if !verb.dry_run && view.moves.len() > MIGRATIONS_PER_RUN as usize {
         note("run this again when these migrations have finished: `pollux op list`");
     }
-    show(context.format, &view, |view: &BalanceView| {
+    show(context.format, &view, |view: &LoadBalancePlanView| {
         if view.moves.is_empty() {
             return "the nodes are balanced: nothing to migrate\n".to_owned();
         }

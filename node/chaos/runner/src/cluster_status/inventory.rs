@@ -3,8 +3,8 @@
 use pollux_api::SnapshotView;
 
 use crate::{
-    cluster::cli_json::{ClusterStatusJson, Node, Operation, Vm, Volume, secondary_on},
-    lab::guest_definitions::{LabGuest, LabGuestProtection, node},
+    cluster_status::cli_json::{ClusterStatusJson, Node, Operation, Vm, Volume, secondary_on},
+    lab::guest_definitions::{LabGuestProtection, LabVmDefinition, node},
 };
 
 /// The default pool of each node, and a second for storage migrations within a node.
@@ -16,7 +16,7 @@ pub const EXTRA_VOLUME: &str = "extra";
 #[derive(Clone, Debug, Default)]
 pub struct ClusterInventory {
     /// The guests that have to be there.
-    pub guests: &'static [LabGuest],
+    pub guests: &'static [LabVmDefinition],
     /// `cluster status` from each node.
     pub clusters: Vec<ClusterStatusJson>,
     /// `vm list`.
@@ -33,9 +33,9 @@ impl ClusterInventory {
     /// A placeholder for a lab of `nodes` nodes, with the roles that a scenario can name: a leader, and a secondary for
     /// each lockstep guest.
     #[must_use]
-    pub fn expected(nodes: u8, guests: &'static [LabGuest]) -> Self {
+    pub fn expected(nodes: u8, guests: &'static [LabVmDefinition]) -> Self {
         let nodes = (1..=nodes).map(|number| Node { name: node(number), ..Node::default() }).collect();
-        let vm = |guest: &LabGuest| Vm {
+        let vm = |guest: &LabVmDefinition| Vm {
             name: guest.name.to_owned(),
             node: Some(node(1)),
             secondary: (guest.protection == LabGuestProtection::Lockstep).then(|| secondary_on(node(2))),
@@ -47,13 +47,13 @@ impl ClusterInventory {
 
     /// The VM of this guest.
     #[must_use]
-    pub fn vm(&self, guest: &LabGuest) -> Option<&Vm> {
+    pub fn vm(&self, guest: &LabVmDefinition) -> Option<&Vm> {
         self.vms.iter().find(|vm| vm.name == guest.name)
     }
 
     /// The volume of this guest.
     #[must_use]
-    pub fn volume(&self, guest: &LabGuest) -> Option<&Volume> {
+    pub fn volume(&self, guest: &LabVmDefinition) -> Option<&Volume> {
         let name = guest.volume();
         self.volumes.iter().find(|volume| volume.name == name)
     }
@@ -72,7 +72,7 @@ impl ClusterInventory {
 
     /// The snapshots of this guest, oldest first.
     #[must_use]
-    pub fn snapshots(&self, guest: &LabGuest) -> Vec<&SnapshotView> {
+    pub fn snapshots(&self, guest: &LabVmDefinition) -> Vec<&SnapshotView> {
         let mut snapshots: Vec<&SnapshotView> =
             self.snapshots.iter().filter(|snapshot| snapshot.vm.as_deref() == Some(guest.name)).collect();
         snapshots.sort_by_key(|snapshot| snapshot.taken);

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use crate::{case::FioCase, place::BenchReplicaFile};
+use crate::{case::FioCase, workspace::BenchReplicaFile};
 
 /// A server, or something that is measured without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -15,8 +15,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     case::FioCase,
-    place::{BenchReplicaFile, VolumeBenchWorkspace},
-    server::{BenchedBlockServer, BenchedBlockServerKind},
+    servers_under_test::{BenchedBlockServer, BenchedBlockServerKind},
+    workspace::{BenchReplicaFile, VolumeBenchWorkspace},
 };
 
 /// Port on which ours listen, on the network between the nodes.

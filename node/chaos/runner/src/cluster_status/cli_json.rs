@@ -1,15 +1,15 @@
 //! The JSON of `pollux -o json`, for fault injection and the system tests.
 //!
 //! Most types are those of the API. [`Vm`], [`ClusterStatusJson`] and [`Node`] are subsets with a default, since a scenario is checked against
-//! placeholders before its lab or its canaries exist. [`OperationResultJson`] and [`CliErrorOutput`] are formats of the CLI alone.
+//! placeholders before its lab or its canaries exist. [`OperationResultJson`] and [`ParsedCliErrorJson`] are formats of the CLI alone.
 
 use std::collections::BTreeSet;
 
 pub use pollux_api::{
     ComparedView as Compared, DiskView as Disk, EventView as Event, EventsView as Happened, FailoverView as Failover,
-    FailoversView as Failovers, NicView as Nic, OperationResult, OperationView as Operation,
-    PreflightView as Preflight, Problem, ProblemCode, ReplicaView as Replica, ReportView as Report,
-    SecondaryView as Secondary, VolumeHealth, VolumeView as Volume, WhyView as Why,
+    LastFailoversView as Failovers, MigrationStatsView as Report, NicView as Nic, OperationResult,
+    OperationView as Operation, PlacementExplanationView as Why, PreflightView as Preflight, Problem, ProblemCode,
+    ReplicaView as Replica, SecondaryView as Secondary, VolumeHealth, VolumeView as Volume,
 };
 use serde::Deserialize;
 
@@ -136,7 +136,7 @@ pub struct Node {
 
 /// The message that every failure leaves on standard error.
 #[derive(Clone, Debug, Deserialize)]
-pub struct CliErrorOutput {
+pub struct ParsedCliErrorJson {
     /// The failure.
     pub error: String,
     /// The remedy.

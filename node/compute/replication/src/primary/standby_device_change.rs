@@ -1,7 +1,7 @@
 //! Rebuilds the secondary's standby with different devices while epochs continue (safety rule 27).
 
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_vm::migration_messages::{MessageToTarget, StandbyDevices};
+use pollux_vm::migration_messages::{MessageToTarget, MigrationStandbyDevices};
 
 use super::LockstepPrimary;
 use crate::ReplicationError;
@@ -14,7 +14,7 @@ impl LockstepPrimary {
     /// Why the secondary is lost. The standby may then have either set of devices.
     pub fn rebuild_standby(
         &self,
-        devices: StandbyDevices,
+        devices: MigrationStandbyDevices,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
         let session = self.session.clone();
         async move {

@@ -3,7 +3,7 @@
 use pollux_api::ProblemCode;
 use serde_json::json;
 
-use crate::{cluster::inventory::ClusterInventory, lab::guest_definitions::LabGuest};
+use crate::{cluster_status::inventory::ClusterInventory, lab::guest_definitions::LabVmDefinition};
 
 impl ClusterInventory {
     /// Describes the first problem found, if any.
@@ -28,7 +28,7 @@ impl ClusterInventory {
         })
     }
 
-    fn vm_problem(&self, guest: &LabGuest) -> Option<String> {
+    fn vm_problem(&self, guest: &LabVmDefinition) -> Option<String> {
         let Some(vm) = self.vm(guest) else { return Some(format!("there is no VM {}", guest.name)) };
         let runs = vm.phase == "running" && vm.runtime == "running" && !vm.restarting;
         if !runs || vm.trouble.is_some() || vm.operation.is_some() {
@@ -56,7 +56,7 @@ impl ClusterInventory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::cli_json::Problem, fixtures::healthy_cluster};
+    use crate::{cluster_status::cli_json::Problem, fixtures::healthy_cluster};
 
     #[test]
     fn low_pool_space_is_ignored() {

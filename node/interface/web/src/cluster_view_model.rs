@@ -3,8 +3,8 @@
 use std::ops::Deref;
 
 use pollux_api::{
-    ClusterView, EventView, Health, NodeView, OperationView, PoolView, PortView, Protection, SnapshotView, UsageView,
-    UserRole, UserView, VmView, VolumeView,
+    ClusterView, EventView, HttpsEndpointView, NodeHealthView, NodeView, OperationView, PoolView, Protection,
+    SnapshotView, UsageView, UserRole, UserView, VmView, VolumeView,
 };
 
 /// One node's view of the cluster at one instant, with or without a quorum. It is the same for all users.
@@ -31,7 +31,7 @@ pub struct ClusterOverview {
     /// The latest usage.
     pub usage: UsageView,
     /// The nodes' HTTPS endpoints.
-    pub ports: Vec<PortView>,
+    pub ports: Vec<HttpsEndpointView>,
 }
 
 impl ClusterOverview {
@@ -45,7 +45,10 @@ impl ClusterOverview {
 
     /// The nodes that take VMs.
     pub(crate) fn schedulable_hosts(&self) -> impl Iterator<Item = &NodeView> {
-        self.cluster.nodes.iter().filter(|node| !node.witness && node.drain.is_none() && node.health != Health::Down)
+        self.cluster
+            .nodes
+            .iter()
+            .filter(|node| !node.witness && node.drain.is_none() && node.health != NodeHealthView::Down)
     }
 
     /// The VMs that a node owns.
@@ -55,7 +58,7 @@ impl ClusterOverview {
 
     /// True if the VM runs, and would continue or reboot elsewhere if its host died now.
     pub(crate) fn is_protected(&self, vm: &VmView) -> bool {
-        let is_up = |name: &String| self.node(name).is_some_and(|node| node.health == Health::Alive);
+        let is_up = |name: &String| self.node(name).is_some_and(|node| node.health == NodeHealthView::Alive);
         let has_target = match vm.protection {
             Protection::None => false,
             Protection::Lockstep => {
@@ -73,7 +76,7 @@ impl ClusterOverview {
 
     /// True if the VM's owner counts as dead.
     pub(crate) fn is_host_down(&self, vm: &VmView) -> bool {
-        vm.node.as_ref().and_then(|node| self.node(node)).is_some_and(|node| node.health == Health::Down)
+        vm.node.as_ref().and_then(|node| self.node(node)).is_some_and(|node| node.health == NodeHealthView::Down)
     }
 }
 

@@ -39,7 +39,7 @@ fn old_replica_is_removed_last() {
     assert_volume(&cluster.refuse(N1, equal(op, 2, 3)), "compared already");
 
     // The leader decides when the retention time is over.
-    assert_eq!(cluster.accept(N2, end_migration(op, 3)), Outcome::Set(4));
+    assert_eq!(cluster.accept(N2, end_migration(op, 3)), ApplyOutcome::Set(4));
     assert_eq!((cluster.set(), cluster.data().authority), ((2, 4, vec![R2, R3]), R2));
     assert_eq!(cluster.result(op), Some(&OperationResult::VolumeMoved(copy_report())));
     assert_eq!(cluster.last_event(), "volume data is now in n3:fast; the replica in n1:fast was removed");
@@ -79,7 +79,7 @@ fn copy_that_falls_behind_is_compared_again() {
     let premature = cluster.proposal(N2, end_migration(op, 3));
     cluster.accept(N1, leave(R3, 2, 3));
     assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Copying));
-    assert!(matches!(cluster.apply(&premature).outcome, Outcome::Refused(Refusal::VolumeVersion { .. })));
+    assert!(matches!(cluster.apply(&premature).outcome, ApplyOutcome::Refused(Refusal::VolumeVersion { .. })));
     cluster.accept(N1, join_set(R3, 2, 4));
     assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Comparing));
     assert_volume(&cluster.refuse(N2, end_migration(op, 5)), "not been verified");
@@ -194,7 +194,7 @@ fn repeated_request_starts_one_migration() {
     cluster.state.outcomes.remove(&begin.id);
     cluster.state.outcome_order.retain(|id| *id != begin.id);
     let volumes = cluster.state.volumes.clone();
-    assert_eq!(cluster.apply(&begin).outcome, Outcome::Accepted(begin.id));
+    assert_eq!(cluster.apply(&begin).outcome, ApplyOutcome::Accepted(begin.id));
     assert_eq!(cluster.state.volumes, volumes);
 }
 

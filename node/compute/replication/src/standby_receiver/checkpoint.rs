@@ -13,14 +13,14 @@ use pollux_link::SendStream;
 use pollux_state::operation::MigrationReport;
 use pollux_vm::{
     Millis, VmEvent,
-    migration_messages::{MessageToSource, PageChecksums, StandbyDevices},
+    migration_messages::{MessageToSource, MigrationStandbyDevices, PageChecksums},
 };
 use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
 use super::ReplicationSinkSession;
 use crate::{
-    ConsoleLog, GuestOperationError, GuestResult, PagedMemory, ReplicationError, Result,
+    ConsoleLog, GuestResult, PagedMemory, ReplicatedGuestError, ReplicationError, Result,
     control_stream::send_message,
     epoch_staging::{EpochStagedMemory, STAGED_BYTES_MAX, StagedEpoch},
     memory_verification,
@@ -50,7 +50,7 @@ pub(super) struct ReceivedEpoch {
 }
 
 /// The state with which this node is to become the owner.
-pub(super) struct HandoverGuestState {
+pub(super) struct SecondaryHandoverState {
     pub(super) epoch: u64,
     pub(super) state: Bytes,
     pub(super) report: MigrationReport,
@@ -81,7 +81,7 @@ pub(super) struct SecondaryCheckpoint {
     marked_synced: Option<bool>,
     /// Console output that no standby has got yet.
     console: Vec<ConsoleLog>,
-    final_state: Option<HandoverGuestState>,
+    final_state: Option<SecondaryHandoverState>,
     /// No further epoch is accepted or acknowledged.
     closed: bool,
 }
@@ -100,7 +100,7 @@ impl SecondaryCheckpoint {
         Some((self.state.clone(), self.at?))
     }
 
-    pub(super) fn take_final_state(&mut self) -> Option<HandoverGuestState> {
+    pub(super) fn take_final_state(&mut self) -> Option<SecondaryHandoverState> {
         self.final_state.take()
     }
 
@@ -116,7 +116,7 @@ impl SecondaryCheckpoint {
 /// Waits for the result of a trial; for ever if there is none.
 pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> GuestResult<()> {
     let Some(running) = trial else { return std::future::pending().await };
-    let result = running.await.unwrap_or_else(|error| Err(GuestOperationError::new(error)));
+    let result = running.await.unwrap_or_else(|error| Err(ReplicatedGuestError::new(error)));
     *trial = None;
     result
 }
@@ -157,7 +157,7 @@ impl ReplicationSinkSession {
     }
 
     /// Drops the standby and its trial; the core creates a new one.
-    pub(super) async fn rebuild_standby(&self, devices: StandbyDevices) -> Result<()> {
+    pub(super) async fn rebuild_standby(&self, devices: MigrationStandbyDevices) -> Result<()> {
         let (mut copy, staging) = self.lock_checkpoint().await?;
         if copy.closed {
             return Ok(());
@@ -247,7 +247,7 @@ impl ReplicationSinkSession {
     }
 
     /// The reason, if a trial has failed.
-    pub(super) fn trial_error(&self, result: GuestResult<()>) -> Option<GuestOperationError> {
+    pub(super) fn trial_error(&self, result: GuestResult<()>) -> Option<ReplicatedGuestError> {
         let why = result.err()?;
         tracing::error!(pair = %self.expected.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
         Some(why)
@@ -287,7 +287,7 @@ impl ReplicationSinkSession {
         match report {
             Some(report) => {
                 let since = now.checked_sub(std::time::Duration::from_millis(report.pause_ms.into())).unwrap_or(now);
-                copy.final_state = Some(HandoverGuestState { epoch, state, report, at, since });
+                copy.final_state = Some(SecondaryHandoverState { epoch, state, report, at, since });
             }
             None => (copy.state, copy.at) = (state, Some(now)),
         }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use pollux_api::SnapshotView;
 
 use crate::{
-    cluster::{
+    cluster_status::{
         cli_json::Vm,
         inventory::{ClusterInventory, POOLS, to_args},
     },
-    lab::guest_definitions::LabGuest,
+    lab::guest_definitions::LabVmDefinition,
 };
 
 /// Snapshots of a VM that an operator keeps.
@@ -27,7 +27,7 @@ impl ClusterInventory {
         undrain.chain(unwanted).chain(self.guests.iter().filter_map(|guest| self.vm_cleanup(guest))).collect()
     }
 
-    fn vm_cleanup(&self, guest: &LabGuest) -> Option<Vec<String>> {
+    fn vm_cleanup(&self, guest: &LabVmDefinition) -> Option<Vec<String>> {
         let vm = self.vm(guest).filter(|vm| vm.operation.is_none() && vm.phase == "running")?;
         let extra_disk = vm.disks.iter().find(|disk| !disk.volume.starts_with(guest.name));
         let extra_nic = vm.nics.get(1);
@@ -48,7 +48,7 @@ impl ClusterInventory {
     }
 
     /// Ensures one replica on the VM's node, one on another, and not too many.
-    fn replica_cleanup(&self, guest: &LabGuest, vm: &Vm) -> Option<Vec<String>> {
+    fn replica_cleanup(&self, guest: &LabVmDefinition, vm: &Vm) -> Option<Vec<String>> {
         let volume = self.volume(guest).filter(|volume| volume.moving.is_none())?;
         let home = vm.node.as_deref()?;
         let on: BTreeSet<&str> = volume.replicas.iter().map(|replica| replica.node.as_str()).collect();
@@ -79,11 +79,11 @@ fn delete(snapshot: &SnapshotView) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::SnapshotVolume;
+    use pollux_api::SnapshotMemberVolume;
 
     use super::*;
     use crate::{
-        cluster::inventory::EXTRA_VOLUME,
+        cluster_status::inventory::EXTRA_VOLUME,
         fixtures::{disk, healthy_cluster, replica},
     };
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn deletes_unfinished_and_oldest_snapshots() {
-        let volume = |name| SnapshotVolume { of: EXTRA_VOLUME.into(), name, size_bytes: 0, places: Vec::new() };
+        let volume = |name| SnapshotMemberVolume { of: EXTRA_VOLUME.into(), name, size_bytes: 0, places: Vec::new() };
         let snapshot = |name: &str, vm: Option<&str>, taken, usable| SnapshotView {
             name: name.into(),
             vm: vm.map(Into::into),

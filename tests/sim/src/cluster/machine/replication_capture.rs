@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::PageSet;
 use pollux_replication::{
-    ConsoleLog, GuestOperationError, MemoryVerifyProgress, NextPairRole, PagedMemory, ReplicableGuest,
+    ConsoleLog, MemoryVerifyProgress, NextPairRole, PagedMemory, ReplicableGuest, ReplicatedGuestError,
     RetainedMemoryInfo,
     dirty_page_readers::{DirtyPageReader, FormerPairDirtyPages},
 };
@@ -26,8 +26,8 @@ const HELD_MAX: u64 = 60;
 /// Separates the fence keys of epochs from those of log requests.
 const EPOCH_KEY_BASE: u64 = 1 << 31;
 
-pub(super) fn exited_error() -> GuestOperationError {
-    GuestOperationError("its process is gone".into())
+pub(super) fn exited_error() -> ReplicatedGuestError {
+    ReplicatedGuestError("its process is gone".into())
 }
 
 #[async_trait]
@@ -36,21 +36,21 @@ impl ReplicableGuest for SimQemu {
         self.memory.clone()
     }
 
-    async fn populated(&self) -> Result<PageSet, GuestOperationError> {
+    async fn populated(&self) -> Result<PageSet, ReplicatedGuestError> {
         Ok(self.memory.populated())
     }
 
-    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
+    async fn track(&self) -> Result<DirtyPageReader, ReplicatedGuestError> {
         self.delay(COMMAND_MS).await;
         self.distribute_dirty();
         self.program.lock().track();
         Ok(self.readers.lock().subscribe())
     }
 
-    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestOperationError> {
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), ReplicatedGuestError> {
         let is_tracked = self.distribute_dirty();
         reader.take(dirty);
-        if is_tracked { Ok(()) } else { Err(GuestOperationError("nobody tracks this guest".into())) }
+        if is_tracked { Ok(()) } else { Err(ReplicatedGuestError("nobody tracks this guest".into())) }
     }
 
     fn traces(&self) -> FormerPairDirtyPages {
@@ -80,7 +80,7 @@ impl ReplicableGuest for SimQemu {
         }
     }
 
-    async fn save(&self) -> Result<Bytes, GuestOperationError> {
+    async fn save(&self) -> Result<Bytes, ReplicatedGuestError> {
         self.delay(SAVE_MS).await;
         self.check_paused()?;
         Ok(self.program.lock().save())
@@ -90,27 +90,27 @@ impl ReplicableGuest for SimQemu {
         self.secondaries.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    async fn hold_output(&self, number: u64, _: NodeId, _: u64) -> Result<(), GuestOperationError> {
+    async fn hold_output(&self, number: u64, _: NodeId, _: u64) -> Result<(), ReplicatedGuestError> {
         self.nic.lock().hold(number);
         // The pair may have ended meanwhile, before there was anything to release.
         if self.last_released.load(Ordering::Acquire) >= number {
             self.nic.lock().stop_holding(number);
-            return Err(GuestOperationError("its secondary is gone".into()));
+            return Err(ReplicatedGuestError("its secondary is gone".into()));
         }
         Ok(())
     }
 
-    async fn state_for(&self, _: NextPairRole, _: NodeId, state: Bytes) -> Result<Bytes, GuestOperationError> {
+    async fn state_for(&self, _: NextPairRole, _: NodeId, state: Bytes) -> Result<Bytes, ReplicatedGuestError> {
         self.delay(COMMAND_MS).await;
         self.check_paused()?;
         if self.should_fail() {
-            Err(GuestOperationError("its replicas are not known to be equal".into()))
+            Err(ReplicatedGuestError("its replicas are not known to be equal".into()))
         } else {
             Ok(state)
         }
     }
 
-    async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
+    async fn pause_briefly(&self) -> Result<(), ReplicatedGuestError> {
         self.run_control.halt().await;
         self.delay(HALT_MS).await;
         if self.exited.is_cancelled() {
@@ -120,13 +120,13 @@ impl ReplicableGuest for SimQemu {
         Ok(())
     }
 
-    async fn checkpoint(&self, _: u64) -> Result<Bytes, GuestOperationError> {
+    async fn checkpoint(&self, _: u64) -> Result<Bytes, ReplicatedGuestError> {
         self.check_paused()?;
         self.nic.lock().seal();
         Ok(self.program.lock().save())
     }
 
-    async fn sample_state(&self) -> Result<Bytes, GuestOperationError> {
+    async fn sample_state(&self) -> Result<Bytes, ReplicatedGuestError> {
         self.check_paused()?;
         Ok(self.program.lock().save())
     }
@@ -135,20 +135,20 @@ impl ReplicableGuest for SimQemu {
         !self.exited.is_cancelled()
     }
 
-    async fn unpause(&self) -> Result<(), GuestOperationError> {
+    async fn unpause(&self) -> Result<(), ReplicatedGuestError> {
         self.run_control.end_halt();
         if self.exited.is_cancelled() { Err(exited_error()) } else { Ok(()) }
     }
 
-    async fn try_state(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_state(&self, state: Bytes) -> Result<(), ReplicatedGuestError> {
         let fits = self.program.lock().check_state(&state);
         fits.map_err(|reason| self.recorder.refuse(format!("at its trial {reason}")))
     }
 
-    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_epoch(&self, state: Bytes) -> Result<(), ReplicatedGuestError> {
         // The memory may change only if this node takes over meanwhile, and nobody asks for the result then.
         self.delay(LAUNCH_MS).await;
-        let tried = self.program.lock().check_state(&state).map_err(GuestOperationError);
+        let tried = self.program.lock().check_state(&state).map_err(ReplicatedGuestError);
         self.recorder.reach(ClusterSimMilestone::TriedBesideEpochs);
         tried
     }
@@ -200,7 +200,7 @@ impl SimQemu {
     }
 
     /// A guest must be paused while it is saved.
-    fn check_paused(&self) -> Result<(), GuestOperationError> {
+    fn check_paused(&self) -> Result<(), ReplicatedGuestError> {
         if self.exited.is_cancelled() {
             return Err(exited_error());
         }

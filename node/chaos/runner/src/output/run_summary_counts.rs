@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{inject::cli_outcome::CliRunOutcome, round::FaultRoundResult, scenario::operator_job::OperatorJobKind};
+use crate::{
+    inject::cli_outcome::CliRunOutcome, round::FaultRoundResult, scenario::operator_job::ChaosOperatorJobKind,
+};
 
 /// After so many commands without a success, something is wrong with the commands.
 const FAILURES_MAX: u64 = 8;
@@ -15,7 +17,7 @@ pub struct ChaosStats {
     /// Faults by kind: those that took effect, and those that did not.
     pub faults: BTreeMap<&'static str, [u64; 2]>,
     /// Commands of jobs by kind and outcome.
-    pub jobs: BTreeMap<OperatorJobKind, BTreeMap<CliRunOutcome, u64>>,
+    pub jobs: BTreeMap<ChaosOperatorJobKind, BTreeMap<CliRunOutcome, u64>>,
 }
 
 impl ChaosStats {
@@ -47,9 +49,9 @@ mod tests {
     #[test]
     fn commands_that_never_succeed_are_reported() {
         let mut stats = ChaosStats::default();
-        stats.jobs.entry(OperatorJobKind::Grow).or_default().insert(CliRunOutcome::Refused, FAILURES_MAX);
+        stats.jobs.entry(ChaosOperatorJobKind::Grow).or_default().insert(CliRunOutcome::Refused, FAILURES_MAX);
         assert_eq!(stats.never_succeeded(), ["no `grow` command succeeded"]);
-        stats.jobs.entry(OperatorJobKind::Grow).or_default().insert(CliRunOutcome::Done, 1);
+        stats.jobs.entry(ChaosOperatorJobKind::Grow).or_default().insert(CliRunOutcome::Done, 1);
         assert_eq!(stats.never_succeeded(), Vec::<String>::new());
     }
 }

@@ -6,7 +6,7 @@ use pollux_state::frozen_reason_texts;
 use super::{canary_observer::CanaryReport, post_fault_observations::PostFaultObservations, targeting::ResolvedFault};
 use crate::judge::{
     operator_actions::OperatorImpact,
-    pre_fault::PreFaultState,
+    pre_fault::PreFaultGuestState,
     record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck},
 };
 
@@ -16,7 +16,7 @@ pub(super) struct VmInFaultRound<'a> {
     /// Its name.
     pub(super) vm: &'a str,
     /// Its node and protection just before the fault.
-    pub(super) pre_fault: PreFaultState,
+    pub(super) pre_fault: PreFaultGuestState,
     /// An operator's effects on it.
     pub(super) impact: OperatorImpact,
     /// The cluster's reports about it.
