@@ -419,8 +419,8 @@ impl LogEntryApplier<'_> {
             VmCommand::Claim { vm, expect, incarnation } => self.claim(*vm, *expect, *incarnation),
             VmCommand::Continue { vm, expect, incarnation } => self.resume_guest(*vm, *expect, *incarnation),
             VmCommand::Release { vm, expect, incarnation, cause } => self.release(*vm, *expect, *incarnation, cause),
-            VmCommand::BeginMove { vm, expect, to, wishes, along } => {
-                self.begin_migration(*vm, *expect, *to, *wishes, along)
+            VmCommand::BeginMove { vm, expect, to, options, along } => {
+                self.begin_migration(*vm, *expect, *to, *options, along)
             }
             VmCommand::Switchover { vm, op, expect, incarnation } => self.switchover(*vm, *op, *expect, *incarnation),
             VmCommand::Arrived { vm, op, expect, report } => self.complete_migration(*vm, *op, *expect, report),

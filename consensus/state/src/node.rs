@@ -68,7 +68,8 @@ pub struct NodeDrain {
     /// The time at which the drain began.
     pub since: UnixMs,
     /// The user's request.
-    pub wish: DrainSpec,
+    #[serde(rename = "wish")]
+    pub spec: DrainSpec,
 }
 
 /// A removed node. Its id, certificate and key are never accepted again, not even from the same host.

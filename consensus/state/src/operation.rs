@@ -82,7 +82,8 @@ pub enum OperationKind {
         /// The generation for which it was accepted. A VM whose owner changed while it was queued is not migrated.
         generation: Generation,
         /// The migration options.
-        wishes: MigrationOptions,
+        #[serde(rename = "wishes")]
+        options: MigrationOptions,
         /// True if the VM was stopped. It stays stopped.
         cold: bool,
     },
@@ -122,7 +123,7 @@ impl OperationKind {
     #[must_use]
     pub const fn bandwidth(&self) -> Option<u64> {
         match self {
-            Self::Migrate { wishes, .. } => wishes.bandwidth,
+            Self::Migrate { options, .. } => options.bandwidth,
             Self::MoveVolume { bandwidth, .. } => *bandwidth,
             Self::Drain { .. } => None,
         }

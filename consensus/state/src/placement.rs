@@ -48,7 +48,8 @@ pub enum PlacementBlockerKind {
     /// The node is being drained.
     Drain,
     /// An affinity rule restricts the VM to other nodes.
-    Wish,
+    #[strum(serialize = "wish")]
+    Affinity,
     /// An affinity rule requires a label that the node lacks.
     Label,
     /// A VM with anti-affinity to this one is there.
@@ -190,14 +191,14 @@ impl<'a> VmScheduler<'a> {
             block(PlacementBlockerKind::Peer, format!("{name} is not responding"));
         }
         if let Some(drain) = &node.drain {
-            let why = &drain.wish.reason;
+            let why = &drain.spec.reason;
             let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
             let message = format!("{name} is being drained{why}; `pollux node undrain {name}` returns it to service");
             block(PlacementBlockerKind::Drain, message);
         }
         let AffinityRules { nodes, labels, .. } = guest.placement;
         if !nodes.is_empty() && !nodes.contains(&node.id) {
-            block(PlacementBlockerKind::Wish, format!("its affinity rules exclude {name}"));
+            block(PlacementBlockerKind::Affinity, format!("its affinity rules exclude {name}"));
         }
         if let Some(label) = labels.difference(&node.labels).next() {
             block(PlacementBlockerKind::Label, format!("{name} has no label {label}"));

@@ -122,7 +122,8 @@ pub enum HotpluggableDevice {
     /// A NIC. For unplugging, it is identified by its MAC address.
     Nic(Nic),
     /// A volume, as the ISO in this CD-ROM drive.
-    Disc(VolumeId, u8),
+    #[serde(rename = "disc")]
+    Iso(VolumeId, u8),
 }
 
 impl HotpluggableDevice {
@@ -130,7 +131,7 @@ impl HotpluggableDevice {
     #[must_use]
     pub const fn volume(&self) -> Option<VolumeId> {
         match self {
-            Self::Disk(volume) | Self::Disc(volume, _) => Some(*volume),
+            Self::Disk(volume) | Self::Iso(volume, _) => Some(*volume),
             Self::Nic(_) => None,
         }
     }
@@ -226,7 +227,8 @@ pub enum DiskRole {
     /// The variables of its UEFI firmware. A VM without such a volume boots by a BIOS or from a kernel.
     Firmware,
     /// The read-only ISO in this CD-ROM drive, counted from 0.
-    Disc(u8),
+    #[serde(rename = "disc")]
+    Iso(u8),
     /// The state of its TPM. A VM without such a volume has no TPM.
     Tpm,
 }
@@ -253,7 +255,7 @@ impl AttachedDisk {
     /// A volume as the ISO in a CD-ROM drive.
     #[must_use]
     pub const fn iso(volume: VolumeId, drive: u8) -> Self {
-        Self { volume, role: DiskRole::Disc(drive) }
+        Self { volume, role: DiskRole::Iso(drive) }
     }
 }
 
@@ -320,7 +322,7 @@ impl VmSpec {
     /// Its ISOs, each with its drive.
     pub fn isos(&self) -> impl Iterator<Item = (VolumeId, u8)> {
         self.disks.iter().filter_map(|disk| match disk.role {
-            DiskRole::Disc(drive) => Some((disk.volume, drive)),
+            DiskRole::Iso(drive) => Some((disk.volume, drive)),
             DiskRole::Data | DiskRole::Firmware | DiskRole::Tpm => None,
         })
     }

@@ -155,5 +155,5 @@ impl NicGenerationGate {
 }
 
 #[cfg(test)]
-#[path = "gate_tests.rs"]
+#[path = "output_gate_tests.rs"]
 mod tests;

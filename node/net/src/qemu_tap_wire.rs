@@ -5,7 +5,7 @@
 //! and TAP exist while their files are open. The kernel segments frames for a guest whose driver cannot take large
 //! ones.
 //!
-//! [ADR 0035]: ../../../docs/adr/0035-a-wire-is-a-tap-of-its-own.md
+//! [ADR 0035]: ../../../docs/adr/0035-dedicated-tap.md
 
 use std::{fs::File, io, os::fd::OwnedFd};
 

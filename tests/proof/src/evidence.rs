@@ -23,7 +23,8 @@ pub enum EvidenceEntry {
     /// A finished slice of work.
     Slice(FinishedSoakSlice),
     /// A violation was fixed.
-    Mended(FixedViolationEvidence),
+    #[serde(rename = "mended")]
+    Fixed(FixedViolationEvidence),
 }
 
 /// The kinds of work.
@@ -153,7 +154,7 @@ impl FinishedSoakSlice {
 pub fn next_seed(evidence: &[EvidenceEntry], work: SoakTestKind) -> u64 {
     let end = |entry: &EvidenceEntry| match entry {
         EvidenceEntry::Slice(slice) if slice.work.name() == work.name() => Some(slice.from + slice.seeds),
-        EvidenceEntry::Slice(_) | EvidenceEntry::Mended(_) => None,
+        EvidenceEntry::Slice(_) | EvidenceEntry::Fixed(_) => None,
     };
     let first = if work.is_lab() { 1 } else { FIRST_SEED };
     evidence.iter().filter_map(end).max().unwrap_or(first)
@@ -205,7 +206,7 @@ mod tests {
         assert!(read(&path).unwrap().is_empty());
         let entries = [
             EvidenceEntry::Slice(slice(Lab(30), 7)),
-            EvidenceEntry::Mended(FixedViolationEvidence { rule: "lab-7".into(), test: "a_test".into() }),
+            EvidenceEntry::Fixed(FixedViolationEvidence { rule: "lab-7".into(), test: "a_test".into() }),
         ];
         entries.iter().for_each(|entry| append(&path, entry).unwrap());
         assert_eq!(read(&path).unwrap(), entries);

@@ -78,7 +78,7 @@ impl<'a> EvidenceTotals<'a> {
         for entry in evidence {
             match entry {
                 EvidenceEntry::Slice(slice) => totals.add(slice),
-                EvidenceEntry::Mended(fixed) => {
+                EvidenceEntry::Fixed(fixed) => {
                     totals.open.retain(|(slice, broken)| slice.violation_name(broken) != fixed.rule);
                     totals.fixed.push(fixed);
                 }
@@ -181,7 +181,7 @@ pub(crate) mod tests {
     fn violation_is_open_until_fixed() {
         let found = [broken(Protocol, 7), broken(Lab(3), 7)].map(EvidenceEntry::Slice);
         assert_eq!(EvidenceTotals::from_entries(&found).open.len(), 2);
-        let fixed = EvidenceEntry::Mended(FixedViolationEvidence {
+        let fixed = EvidenceEntry::Fixed(FixedViolationEvidence {
             rule: "protocol-7".into(),
             test: "a_guest_runs_once".into(),
         });

@@ -54,9 +54,9 @@ struct SoakTestCli {
     write: bool,
     /// Mark a violation as fixed, by its name in docs/proof.md, and run nothing.
     #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "at", "write"])]
-    mended: Option<String>,
+    fixed: Option<String>,
     /// Its regression test.
-    #[arg(long, value_name = "NAME", requires = "mended")]
+    #[arg(long, value_name = "NAME", requires = "fixed")]
     test: Option<String>,
 }
 
@@ -84,7 +84,7 @@ async fn main() -> ExitCode {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let files =
         EvidenceFilePaths { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
-    let done = match (cli.mended.clone().zip(cli.test.clone()), cli.write) {
+    let done = match (cli.fixed.clone().zip(cli.test.clone()), cli.write) {
         (Some((rule, test)), _) => {
             mark_fixed(&files, FixedViolationEvidence { rule, test }).map(|()| ChaosVerdict::Pass)
         }
@@ -106,7 +106,7 @@ fn mark_fixed(files: &EvidenceFilePaths, fixed: FixedViolationEvidence) -> Resul
         EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();
     let rule = &fixed.rule;
     ensure!(open.contains(rule), "{rule} is not an open violation; the open ones are: {}", open.join(", "));
-    files.add(&EvidenceEntry::Mended(fixed))
+    files.add(&EvidenceEntry::Fixed(fixed))
 }
 
 async fn prove(cli: &SoakTestCli, root: PathBuf, files: &EvidenceFilePaths) -> Result<ChaosVerdict> {

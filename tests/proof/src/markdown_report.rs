@@ -291,7 +291,7 @@ mod tests {
         let row = "| protocol-7 | 2026-12-24 | the guest \\| ran twice at once | `deploy/sim protocol` (c0ffee000) |";
         assert_contains(&page(&evidence, 5), &["| simulated | 40 | 40 | 1 |", row]);
         let fixed = FixedViolationEvidence { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
-        evidence.push(EvidenceEntry::Mended(fixed));
+        evidence.push(EvidenceEntry::Fixed(fixed));
         let rows = ["| simulated | 40 | 40 | 0 |", "None is open.", "| protocol-7 | `a_guest_runs_once` |"];
         assert_contains(&page(&evidence, 5), &rows);
     }

@@ -151,5 +151,5 @@ fn unsupported_scenarios_are_refused_with_reason() {
 
 #[test]
 fn detects_stale_retained_memory() {
-    assert_detected(StaleRemnant, &["rule 26"]);
+    assert_detected(StaleRetainedMemory, &["rule 26"]);
 }

@@ -68,7 +68,7 @@ pub fn installer_iso(at: &Path) {
 /// # Panics
 /// If it cannot be put there.
 pub fn grub_iso(at: &Path, name: &str) {
-    assert_succeeds(Command::new(repository().join("deploy/guest/disc")).arg(at).arg(name));
+    assert_succeeds(Command::new(repository().join("deploy/guest/iso")).arg(at).arg(name));
 }
 
 /// Puts a raw disk there whose file system has Debian's package of this program.

@@ -13,7 +13,7 @@ fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
     guest.request("FILL 8 random");
     guest.request("DIRTY 8 2");
     guest.start_disk_workload(BLOCKS, RATE);
-    let _ = cluster.run("n1", "vm protect web lockstep --second-node n2").code(0);
+    let _ = cluster.run("n1", "vm protect web lockstep --secondary n2").code(0);
     (guest, boot)
 }
 

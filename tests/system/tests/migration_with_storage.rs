@@ -28,7 +28,7 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     assert_eq!(disks, [("data", Some("n1:fast")), ("logs", Some("n1:fast"))]);
     assert!(preflight.targets[0].disks[0].copy_bytes.is_some_and(|bytes| bytes >= 4096), "{preflight:?}");
     let refused = cluster.run("n2", "vm migrate web --to n3 --compute-only");
-    refused.assert_refused(exit::CONFLICT, &["volume data has no replica on n3", "--from-afar"]);
+    refused.assert_refused(exit::CONFLICT, &["volume data has no replica on n3", "--remote-storage"]);
     let refused = cluster.run("n2", "vm migrate web --to n2 --with-storage");
     refused.assert_refused(exit::CONFLICT, &["volume logs is already on n2", "n1:fast would stay"]);
 

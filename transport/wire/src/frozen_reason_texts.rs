@@ -2,7 +2,7 @@
 //!
 //! Released formats carry these reasons and events as plain text, without a code. Only the functions here may search them.
 
-use alloc::format;
+use alloc::{format, string::String};
 
 /// Part of the failure reason of a replica whose pool has no space.
 pub const POOL_FULL: &str = "the pool is full";
@@ -10,6 +10,8 @@ pub const POOL_FULL: &str = "the pool is full";
 pub const LEFT_SET: &str = "is not in sync any more";
 /// Part of the failure reason of a migration that does not converge.
 pub const TOO_FAST: &str = "faster than the link";
+/// Part of the problem of a pool with little space, which `chaos run` of 0.3.0 ignores in a lab.
+pub const NEARLY_FULL: &str = "nearly full";
 /// First word after `VM NAME` in the event of a guest that boots.
 pub const STARTS: &str = "starts";
 
@@ -37,6 +39,18 @@ pub fn is_vm_start(event_text: &str, vm: &str) -> bool {
     event_text.starts_with(&format!("VM {vm} {STARTS}"))
 }
 
+/// Start of the problem that an injected fault would stop the VM named `vm`.
+#[must_use]
+pub fn vm_outage(vm: &str) -> String {
+    format!("VM {vm} would be down")
+}
+
+/// True if the problem reports that an injected fault would stop the VM named `vm`.
+#[must_use]
+pub fn is_vm_outage(problem_text: &str, vm: &str) -> bool {
+    problem_text.starts_with(&vm_outage(vm))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +70,9 @@ mod tests {
             "the replica of volume data in n2:fast is not in sync any more: its host fell silent"
         ));
         assert!(!is_replica_dropped("the replica of volume data in n2:fast was made"));
+
+        assert!(is_vm_outage("VM web would be down, as it has no protection", "web"));
+        assert!(!is_vm_outage("VM web2 would be down, as it has no protection", "web"));
 
         assert!(is_vm_start("VM web starts on n1", "web"));
         assert!(is_vm_start("VM web starts again after a restart of the daemon on n1", "web"));

@@ -28,7 +28,7 @@ impl ClusterState {
             let moves =
                 vm.display_phase().migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
             let has_copy = vm.has_copy_on(node);
-            let stays = drain.is_some_and(|drain| drain.wish.without.contains(&vm.id));
+            let stays = drain.is_some_and(|drain| drain.spec.without.contains(&vm.id));
             (moves || has_copy || vm.is_on(node)) && !stays
         })
     }
@@ -83,7 +83,7 @@ impl LogEntryApplier<'_> {
         };
         self.cordon(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
-            node.drain = Some(NodeDrain { op, since, wish: request });
+            node.drain = Some(NodeDrain { op, since, spec: request });
         }
         self.event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Accepted(op))

@@ -24,14 +24,14 @@ impl LogEntryApplier<'_> {
         let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
         let name = &vm.spec.name;
         match device {
-            HotpluggableDevice::Disc(..) if !vm.spec.screen => {
+            HotpluggableDevice::Iso(..) if !vm.spec.screen => {
                 let reason = format!(
                     "it has no CD-ROM drive, which requires a screen; run `pollux vm set {name} --screen yes`, and \
                      restart it if it is running"
                 );
                 return Err(Refusal::wrong_phase(vm, reason));
             }
-            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Disc(volume, _) => {
+            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Iso(volume, _) => {
                 self.check_attachable_to(id, self.volume(*volume)?)?;
                 if let Some(reason) = self.state.not_ready_reason(*volume) {
                     return Err(Refusal::wrong_phase(vm, reason));
@@ -82,7 +82,7 @@ impl LogEntryApplier<'_> {
                     return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
                 }
             }
-            HotpluggableDevice::Disc(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
+            HotpluggableDevice::Iso(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
             HotpluggableDevice::Nic(nic) if !has_nic(&vm.spec, device) => {
                 return Err(Refusal::invalid("nics", format!("VM {} has no NIC {}", vm.spec.name, nic.mac)));
             }
@@ -130,7 +130,7 @@ impl LogEntryApplier<'_> {
             let reason = "its secondary has just taken over and not yet confirmed that it runs; try again in a moment";
             return Err(Refusal::wrong_phase(vm, reason));
         }
-        if vm.spec.ports.is_none() && !matches!(device, HotpluggableDevice::Disc(..)) {
+        if vm.spec.ports.is_none() && !matches!(device, HotpluggableDevice::Iso(..)) {
             let reason = format!(
                 "it has no hotplug ports; stop it first, or run `pollux vm set {name} --hotplug yes` and restart it"
             );
@@ -178,7 +178,7 @@ impl LogEntryApplier<'_> {
         let name = |volume| self.state.volumes.get(volume).map_or("", |volume| volume.name.as_str());
         match device {
             HotpluggableDevice::Disk(volume) => format!("volume {}", name(volume)),
-            HotpluggableDevice::Disc(volume, _) => format!("ISO {}", name(volume)),
+            HotpluggableDevice::Iso(volume, _) => format!("ISO {}", name(volume)),
             HotpluggableDevice::Nic(nic) => format!("NIC {} on {}", nic.mac, nic.bridge),
         }
     }
@@ -192,7 +192,7 @@ fn with_device(spec: &VmSpec, device: &HotpluggableDevice) -> VmSpec {
     let mut spec = spec.clone();
     match device {
         HotpluggableDevice::Disk(volume) => spec.disks.push(AttachedDisk::data(*volume)),
-        HotpluggableDevice::Disc(volume, drive) => spec.disks.push(AttachedDisk::iso(*volume, *drive)),
+        HotpluggableDevice::Iso(volume, drive) => spec.disks.push(AttachedDisk::iso(*volume, *drive)),
         HotpluggableDevice::Nic(nic) => spec.nics.push(nic.clone()),
     }
     spec.assign_ports()
@@ -205,7 +205,7 @@ fn next_with_device(next: &VmSpec, device: &HotpluggableDevice, now: &VmSpec) ->
         match device {
             HotpluggableDevice::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
             HotpluggableDevice::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
-            HotpluggableDevice::Disc(..) => {}
+            HotpluggableDevice::Iso(..) => {}
         }
     }
     with_device(&next, device)
@@ -223,7 +223,7 @@ impl VmSpec {
     pub fn device_of(&self, volume: VolumeId) -> Option<HotpluggableDevice> {
         match self.disks.iter().find(|disk| disk.volume == volume)?.role {
             DiskRole::Data => Some(HotpluggableDevice::Disk(volume)),
-            DiskRole::Disc(drive) => Some(HotpluggableDevice::Disc(volume, drive)),
+            DiskRole::Iso(drive) => Some(HotpluggableDevice::Iso(volume, drive)),
             DiskRole::Firmware | DiskRole::Tpm => None,
         }
     }
@@ -233,7 +233,7 @@ impl VmSpec {
     pub fn without_device(&self, device: &HotpluggableDevice) -> Self {
         let mut spec = self.clone();
         match device {
-            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Disc(volume, _) => {
+            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Iso(volume, _) => {
                 spec.disks.retain(|disk| disk.volume != *volume)
             }
             HotpluggableDevice::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),

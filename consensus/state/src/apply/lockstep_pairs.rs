@@ -45,7 +45,7 @@ impl ClusterState {
     /// Checks that this cluster can give such a VM this protection.
     ///
     /// # Errors
-    /// What the cluster or the VM lacks.
+    /// The requirement that the cluster or the VM does not meet.
     pub fn check_protection(&self, spec: &VmSpec, protection: Protection) -> Result<(), Refusal> {
         match protection {
             Protection::None => Ok(()),

@@ -33,7 +33,7 @@ impl LogEntryApplier<'_> {
         id: VmId,
         expect: Generation,
         to: NodeId,
-        wishes: MigrationOptions,
+        options: MigrationOptions,
         along: &[VolumeMigratingWithVm],
     ) -> ApplyResult {
         let op = self.proposal.id;
@@ -72,17 +72,17 @@ impl LogEntryApplier<'_> {
         if let Some(owner) = vm.phase.owner() {
             self.check_incarnation(vm, owner)?;
         }
-        if !BLACKOUT_MS.contains(&wishes.blackout_ms_max) {
-            let (min, max, requested) = (BLACKOUT_MS.start(), BLACKOUT_MS.end(), wishes.blackout_ms_max);
+        if !BLACKOUT_MS.contains(&options.blackout_ms_max) {
+            let (min, max, requested) = (BLACKOUT_MS.start(), BLACKOUT_MS.end(), options.blackout_ms_max);
             return Err(Refusal::invalid("max-blackout", format!("{requested} ms; give {min} to {max} ms")));
         }
-        check_bandwidth(wishes.bandwidth)?;
+        check_bandwidth(options.bandwidth)?;
         self.check_migration_volumes(id, to, along)?;
         let vm_name = vm.spec.name.clone();
         self.reserve_operation_slot()?;
 
         let kind =
-            OperationKind::Migrate { vm: id, vm_name: vm_name.clone(), from, to, generation: expect, wishes, cold };
+            OperationKind::Migrate { vm: id, vm_name: vm_name.clone(), from, to, generation: expect, options, cold };
         self.insert_operation(kind, None);
         self.begin_migration_volumes(op, along)?;
         self.advance_queue();

@@ -82,7 +82,8 @@ pub enum VmCommand {
         /// The target node.
         to: NodeId,
         /// The migration options.
-        wishes: MigrationOptions,
+        #[serde(rename = "wishes")]
+        options: MigrationOptions,
         /// Volumes that migrate with it. The others stay where they are and are accessed from the target.
         along: Vec<VolumeMigratingWithVm>,
     },
@@ -378,8 +379,8 @@ impl VmCommand {
             Self::ChangeVm { change, .. } if change.disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm) => {
                 WINDOWS_SINCE
             }
-            Self::Plug { device: HotpluggableDevice::Disc(..), .. }
-            | Self::Unplug { device: HotpluggableDevice::Disc(..), .. } => SCREENS_SINCE,
+            Self::Plug { device: HotpluggableDevice::Iso(..), .. }
+            | Self::Unplug { device: HotpluggableDevice::Iso(..), .. } => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEGACY) => {
                 LONG_CPUS_SINCE
             }

@@ -439,14 +439,14 @@ pub(super) fn begin_migration(expect: u64, to: NodeId) -> Command {
     migrate_vm(WEB, expect, to, migration_options(300))
 }
 
-pub(super) fn migrate_vm(vm: VmId, expect: u64, to: NodeId, wishes: MigrationOptions) -> Command {
-    VmCommand::BeginMove { vm, expect: Generation(expect), to, wishes, along: vec![] }.into()
+pub(super) fn migrate_vm(vm: VmId, expect: u64, to: NodeId, options: MigrationOptions) -> Command {
+    VmCommand::BeginMove { vm, expect: Generation(expect), to, options, along: vec![] }.into()
 }
 
 /// Migrates `web` to n3, and `data` with it: from the replica `from` to `n3:fast`.
 pub(super) fn migrate_with_data(expect: u64, from: ReplicaId, version: u64) -> Command {
     let along = vec![VolumeMigratingWithVm { volume: DATA, from, pool: P3, version }];
-    VmCommand::BeginMove { vm: WEB, expect: Generation(expect), to: N3, wishes: migration_options(300), along }.into()
+    VmCommand::BeginMove { vm: WEB, expect: Generation(expect), to: N3, options: migration_options(300), along }.into()
 }
 
 /// Options with only a blackout limit, in milliseconds.

@@ -101,7 +101,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VmCommand::Regroup { vm, op, expect }.into(),
         VmCommand::CallOff { vm, op, expect, reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm, expect }.into(),
-        VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Disc(DATA, 1) }.into(),
+        VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Iso(DATA, 1) }.into(),
         AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32] }.into(),
         AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
@@ -316,13 +316,13 @@ fn largest_possible_state_fits_in_a_snapshot() {
         extra: (0..EXTRA_HOST_INFO_MAX).map(|at| (format!("{at:0HOST_INFO_MAX$}"), fact())).collect(),
     };
     let words = |many: usize| (0..many).map(|at| format!("{at:0NAME_MAX$}")).collect();
-    let wish = DrainSpec {
+    let request = DrainSpec {
         reason: text(),
         deadline: Some(u64::MAX),
         without: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
         over: None,
     };
-    let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, wish });
+    let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, spec: request });
     let name = "n".repeat(NAME_MAX);
     let node = Node { name, facts, labels: words(AFFINITY_ENTRIES_MAX), drain, ..state.nodes[&N1].clone() };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));

@@ -232,21 +232,21 @@ fn lockstep_hotplug_needs_the_current_generation() {
 #[test]
 fn iso_needs_a_drive_but_no_port() {
     let mut headless = fixture();
-    headless.refuse_with(N1, plug(HotpluggableDevice::Disc(EXTRA, 0)), "--screen yes");
+    headless.refuse_with(N1, plug(HotpluggableDevice::Iso(EXTRA, 0)), "--screen yes");
 
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.add_volume("extra", &[P1]);
     let spec = VmSpec { disks: [AttachedDisk::iso(DATA, 0)].into(), screen: true, ..spec("web") };
     cluster.run_vm(spec, N1);
     for taken_or_missing in [0, 2] {
-        cluster.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, taken_or_missing)));
+        cluster.refuse(N1, plug(HotpluggableDevice::Iso(EXTRA, taken_or_missing)));
     }
-    cluster.accept(N1, plug(HotpluggableDevice::Disc(EXTRA, 1)));
+    cluster.accept(N1, plug(HotpluggableDevice::Iso(EXTRA, 1)));
     assert_eq!(extra(&cluster).user, Some(WEB));
     cluster.refuse(N1, change_web(VmSpecChange { screen: Some(false), ..VmSpecChange::default() }));
 
-    cluster.refuse(N1, unplug(HotpluggableDevice::Disc(EXTRA, 0)));
-    cluster.accept(N1, unplug(HotpluggableDevice::Disc(EXTRA, 1)));
+    cluster.refuse(N1, unplug(HotpluggableDevice::Iso(EXTRA, 0)));
+    cluster.accept(N1, unplug(HotpluggableDevice::Iso(EXTRA, 1)));
     assert_eq!((extra(&cluster).user, cluster.web().spec.isos().collect::<Vec<_>>()), (None, [(DATA, 0)].into()));
 }
 

@@ -206,8 +206,8 @@ fn starting_the_vm_fails_its_cold_migration() {
 #[test]
 fn invalid_volumes_are_refused_up_front() {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let wishes = migration_options(300);
-    let with = |along| VmCommand::BeginMove { vm: WEB, expect: Generation(1), to: N3, wishes, along };
+    let options = migration_options(300);
+    let with = |along| VmCommand::BeginMove { vm: WEB, expect: Generation(1), to: N3, options, along };
     let data = VolumeMigratingWithVm { volume: DATA, from: R1, pool: P3, version: 1 };
     for (along, expected) in [
         (vec![VolumeMigratingWithVm { pool: SLOW, ..data }], "is not on n3"),

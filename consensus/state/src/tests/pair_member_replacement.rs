@@ -146,7 +146,7 @@ fn drained_secondary_stays_until_dismissed() {
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None);
     cluster.accept(N3, dismiss());
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), Some(pair));
-    assert_eq!(nodes(&cluster), (Some(N1), Some(N2)), "only the owner knows that it lives");
+    assert_eq!(nodes(&cluster), (Some(N1), Some(N2)), "only the owner knows that it is alive");
 }
 
 #[test]

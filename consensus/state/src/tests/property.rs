@@ -226,7 +226,7 @@ impl StateMachineProptestDriver {
             5 | 6 => {
                 let blackout_ms_max = if action.variant == 0 { 0 } else { 300 };
                 let along = if action.one_in(3) { self.accompanying_volumes(vm, node, action) } else { vec![] };
-                VmCommand::BeginMove { vm, expect, to: node, wishes: migration_options(blackout_ms_max), along }.into()
+                VmCommand::BeginMove { vm, expect, to: node, options: migration_options(blackout_ms_max), along }.into()
             }
             7 | 8 => VmCommand::Switchover { vm, op, expect, incarnation }.into(),
             9 | 10 => VmCommand::Arrived { vm, op, expect, report: report() }.into(),

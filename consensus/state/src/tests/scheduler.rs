@@ -60,8 +60,8 @@ fn affinity_and_host_blockers_are_reported() {
     state.nodes.get_mut(&N2).expect("n2").labels = ["ssd".to_string()].into();
     assert_eq!(reasons(&state, 1, 2), Vec::<&str>::new());
 
-    let wish = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
-    state.nodes.get_mut(&N2).expect("n2").drain = Some(NodeDrain { op: op_id(1), since: NOON, wish });
+    let request = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
+    state.nodes.get_mut(&N2).expect("n2").drain = Some(NodeDrain { op: op_id(1), since: NOON, spec: request });
     state.nodes.get_mut(&N2).expect("n2").facts.qemu = String::new();
     assert_eq!(reasons(&state, 1, 2), ["drain", "qemu"]);
 }

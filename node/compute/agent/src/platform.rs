@@ -4,7 +4,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use pollux_net::FrameCounters;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
@@ -21,7 +21,7 @@ pub trait HostHypervisorBackend: GuestLauncher {
     async fn probe_host(&self, info: HostCapabilities) -> HostCapabilities;
 
     /// The blockers that prevent a VM with this specification from running here.
-    async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle>;
+    async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker>;
 
     /// Lets guests have disks from here on.
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>);

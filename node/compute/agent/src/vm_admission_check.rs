@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use pollux_net::{BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
 use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities};
 use pollux_state::vm::{Nic, VmSpec};
@@ -31,30 +31,30 @@ const PROBE_CACHE_MAX: usize = 64;
 
 impl QemuGuestLauncher {
     /// The blockers that prevent a VM with this specification from running here.
-    pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
+    pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Blocker> {
         let mut found = Vec::new();
         for file in [&spec.kernel, &spec.initrd].into_iter().filter(|file| !file.is_empty()) {
             if let Err(error) = tokio::fs::File::open(file).await {
-                found.push(Obstacle::new("files", format!("{file} cannot be read there: {error}")));
+                found.push(Blocker::new("files", format!("{file} cannot be read there: {error}")));
             }
         }
         if let (Some(_), Err(why)) = (spec.firmware(), self.uefi(spec.secure_boot)) {
-            found.push(Obstacle::new(FIRMWARE, why.to_string()));
+            found.push(Blocker::new(FIRMWARE, why.to_string()));
         }
-        found.extend(spec.tpm().and_then(|_| tpm::swtpm_path().err()).map(|why| Obstacle::new(TPM, why.to_string())));
+        found.extend(spec.tpm().and_then(|_| tpm::swtpm_path().err()).map(|why| Blocker::new(TPM, why.to_string())));
         let nics = spec.nics.clone();
         let check_network = move || [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat();
         found.extend(rtnl_lock_offload::run(check_network).await);
         found.extend(memory_blocker(spec, self.reclaimable_mib()));
         match self.qemu_blockers(spec).await {
             Ok(missing) => found.extend(missing),
-            Err(error) => found.push(Obstacle::new("qemu", error.to_string())),
+            Err(error) => found.push(Blocker::new("qemu", error.to_string())),
         }
         found
     }
 
     /// The capabilities that this QEMU lacks. It is asked once for each build and each kind of machine.
-    async fn qemu_blockers(&self, spec: &VmSpec) -> Result<Vec<Obstacle>, QemuProbeError> {
+    async fn qemu_blockers(&self, spec: &VmSpec) -> Result<Vec<Blocker>, QemuProbeError> {
         let changed = tokio::fs::metadata(self.binary()).await.and_then(|file| file.modified()).ok();
         let key = (changed, spec.machine.clone(), spec.cpu.clone());
         let mut cache = self.probe_cache.lock().await;
@@ -63,10 +63,10 @@ impl QemuGuestLauncher {
         }
         let missing = missing_capabilities(self.binary(), self.accelerator(), &spec.machine, &spec.cpu).await?;
         let blocker = |lack| match lack {
-            MissingQemuCapability::Machine(text) => Obstacle::new("machine", text),
-            MissingQemuCapability::Cpu(text) => Obstacle::new("cpu", text),
+            MissingQemuCapability::Machine(text) => Blocker::new("machine", text),
+            MissingQemuCapability::Cpu(text) => Blocker::new("cpu", text),
         };
-        let missing: Vec<Obstacle> = missing.into_iter().map(blocker).collect();
+        let missing: Vec<Blocker> = missing.into_iter().map(blocker).collect();
         if cache.len() >= PROBE_CACHE_MAX {
             cache.clear();
         }
@@ -121,21 +121,21 @@ pub async fn check_firewall(bridge: &str) -> Option<UplinkProblem> {
 }
 
 /// QEMU probe results, keyed by the binary's modification time, machine type and CPU model.
-pub(super) type ProbeCache = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Obstacle>>>;
+pub(super) type ProbeCache = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Blocker>>>;
 
-fn bridge_blockers(nics: &[Nic]) -> Vec<Obstacle> {
+fn bridge_blockers(nics: &[Nic]) -> Vec<Blocker> {
     let known = match pollux_net::bridges() {
         Ok(known) => known,
-        Err(error) => return vec![Obstacle::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
+        Err(error) => return vec![Blocker::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
     };
     let blocker = |nic: &Nic| {
         if !known.contains(&nic.bridge) {
-            return Some(Obstacle::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
+            return Some(Blocker::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
         }
         match (nic.advertised_mtu()?, pollux_net::bridge_mtu(&nic.bridge)) {
             (_, Err(error)) => {
                 let text = format!("the ports of its bridge {} cannot be listed: {error}", nic.bridge);
-                Some(Obstacle::new(NETWORK, text))
+                Some(Blocker::new(NETWORK, text))
             }
             (advertised, Ok(Some(carried))) if carried.mtu < advertised => Some(mtu_blocker(nic, &carried)),
             (_, Ok(_)) => None,
@@ -149,30 +149,30 @@ pub(crate) fn vlans(nic: &Nic) -> VlanConfig {
     VlanConfig { untagged: nic.vlan, tagged: nic.trunk.ranges().collect() }
 }
 
-fn vlan_blocker(nic: &Nic) -> Option<Obstacle> {
+fn vlan_blocker(nic: &Nic) -> Option<Blocker> {
     match pollux_net::check_vlans(&nic.bridge, &vlans(nic)) {
-        Ok(lack) => lack.map(|why| Obstacle::new(VLAN, why.to_string())),
+        Ok(lack) => lack.map(|why| Blocker::new(VLAN, why.to_string())),
         Err(error) => {
-            Some(Obstacle::new(NETWORK, format!("the VLANs of its bridge {} cannot be listed: {error}", nic.bridge)))
+            Some(Blocker::new(NETWORK, format!("the VLANs of its bridge {} cannot be listed: {error}", nic.bridge)))
         }
     }
 }
 
-fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Obstacle {
+fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Blocker {
     let (Nic { bridge, mtu, .. }, BridgeMtu { mtu: has, limited_by }) = (nic, carried);
     let port = if limited_by == bridge { String::new() } else { format!(" (its port {limited_by})") };
-    Obstacle::new(MTU, format!("its bridge {bridge}{port} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
+    Blocker::new(MTU, format!("its bridge {bridge}{port} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
 }
 
 /// A blocker if the VM needs more than the available memory plus `spare_mib`.
-pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Obstacle> {
+pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Blocker> {
     let has = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_mib(&text))? + spare_mib;
     let needs = spec.memory_mib.saturating_add(OVERHEAD_MIB);
     (needs > has).then(|| {
         let text = format!(
             "it has {has} MiB of memory available, but the VM needs {needs} MiB (including {OVERHEAD_MIB} for QEMU)"
         );
-        Obstacle::new("memory", text)
+        Blocker::new("memory", text)
     })
 }
 

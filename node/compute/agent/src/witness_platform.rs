@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use async_trait::async_trait;
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use pollux_net::FrameCounters;
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{node::HostCapabilities, vm::VmSpec};
@@ -33,8 +33,8 @@ impl HostHypervisorBackend for WitnessPlatform {
         info
     }
 
-    async fn blockers(&self, _: &VmSpec) -> Vec<Obstacle> {
-        vec![Obstacle::new("witness", NO_VMS)]
+    async fn blockers(&self, _: &VmSpec) -> Vec<Blocker> {
+        vec![Blocker::new("witness", NO_VMS)]
     }
 
     fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}

@@ -143,7 +143,7 @@ pub enum QemuMachineEvent {
     Panicked,
     /// The guest no longer resets its watchdog. It keeps running.
     WatchdogExpired,
-    /// QEMU lives but no longer takes commands: kill it.
+    /// QEMU is running but no longer responds: kill it.
     ControlLost {
         /// The reason.
         reason: String,
@@ -152,7 +152,7 @@ pub enum QemuMachineEvent {
     Exited(QemuProcessExit),
 }
 
-/// A QEMU that answers commands. Dropping it kills the process.
+/// A running QEMU with its QMP connection. Dropping it kills the process.
 #[derive(Debug)]
 pub struct QemuMachine {
     child: ChildProcess,

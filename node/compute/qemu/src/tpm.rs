@@ -9,7 +9,7 @@
 //! caller has the new state. QEMU's device state includes the entire TPM, so a machine that loads one starts with an
 //! empty TPM. Dropping the [`SwtpmProcess`] kills the process.
 //!
-//! [ADR 0043]: ../../../../docs/adr/0043-a-tpm-behind-the-daemon.md
+//! [ADR 0043]: ../../../../docs/adr/0043-tpm-and-secure-boot.md
 
 mod state_file;
 

@@ -188,7 +188,7 @@ impl MigrationSourceSession {
                     | MessageToSource::Compared { .. }
                     | MessageToSource::Tried { .. }
                     | MessageToSource::HasLast
-                    | MessageToSource::Remnant { .. }
+                    | MessageToSource::RetainedMemory { .. }
                     | MessageToSource::Differ { .. }
                     | MessageToSource::Trying
                     | MessageToSource::Refitted,

@@ -546,7 +546,7 @@ impl PrimarySession {
                 Ok(Some(MessageToSource::Tried { refused })) => drop(self.trial_result.send_replace(Some(refused))),
                 Ok(Some(MessageToSource::Trying)) => drop(self.trial_result.send_replace(None)),
                 Ok(Some(MessageToSource::Refitted)) => self.rebuilt.send_replace(()),
-                Ok(Some(MessageToSource::Remnant { of, written })) => {
+                Ok(Some(MessageToSource::RetainedMemory { of, written })) => {
                     if let Err(error) = self.on_retained_offer(of, written) {
                         return VmEvent::SessionLost(error.to_string());
                     }

@@ -1,4 +1,4 @@
-//! What a node is doing for a VM: one name per role state, shared by logs, the API and the simulator.
+//! A node's activity for a VM: one name per role state, shared by logs, the API and the simulator.
 
 use core::fmt;
 

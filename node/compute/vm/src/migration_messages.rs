@@ -140,7 +140,7 @@ pub enum MessageToTarget {
     },
     /// Lockstep: the log has a new pair. This session ends, and its owner is not lost.
     Regrouped,
-    /// Lockstep, after [`MessageToSource::Remnant`] and before any page: digests of consecutive pages. Answer: [`MessageToSource::Differ`].
+    /// Lockstep, after [`MessageToSource::RetainedMemory`] and before any page: digests of consecutive pages. Answer: [`MessageToSource::Differ`].
     Digests {
         /// The number of the first page.
         first: u64,
@@ -208,7 +208,8 @@ pub enum MessageToSource {
     /// Lockstep: the successor can take its place.
     HasLast,
     /// Lockstep, before `Ready`: the standby starts with retained memory of the guest. May be repeated with more pages.
-    Remnant {
+    #[serde(rename = "Remnant")]
+    RetainedMemory {
         /// One of [`ControlStreamHeader::traces`], if the retained memory is from that pair.
         of: Option<OpId>,
         /// Then: the pages that were written on this node since the last epoch of that pair.

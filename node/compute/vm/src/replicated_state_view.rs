@@ -74,7 +74,7 @@ impl VmReplicatedState {
         let record = state.vms.get(&vm).map(|vm| {
             let operation = vm.display_phase().migration().and_then(|(op, _, _)| state.operations.get(&op));
             let migration_options = operation.and_then(|operation| match &operation.kind {
-                OperationKind::Migrate { wishes: migration_options, .. } => Some(*migration_options),
+                OperationKind::Migrate { options, .. } => Some(*options),
                 OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
             });
             let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));

@@ -17,7 +17,7 @@ mod starting;
 
 pub(crate) use committing_stop::ReleasingRole;
 pub(crate) use idle::IdleRole;
-pub(crate) use kept_guest::GuestPreservationRole;
+pub(crate) use kept_guest::KeptGuestRole;
 pub(crate) use migration_source::MigrationSourceRole;
 pub(crate) use migration_target::MigrationTargetRole;
 pub(crate) use promotion_to_primary::PromotedSuccessorRole;
@@ -45,7 +45,7 @@ pub(crate) enum VmRole {
     /// A lockstep migration has made that copy the primary; it is being loaded.
     Successor(PromotedSuccessorRole),
     /// The guest is paused: for the next incarnation of this daemon, or until its secondary runs it.
-    Keeping(GuestPreservationRole),
+    Keeping(KeptGuestRole),
     /// The guest has stopped; that must be committed before its machine is destroyed.
     Releasing(ReleasingRole),
     /// The machine is being destroyed.

@@ -48,7 +48,7 @@ const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 impl DaemonApiService {
     async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
         match vm.phase.owner() {
-            Some(owner) => rpc_client::query(&self.0, owner.node, ask::Doing(vm.id)).await.unwrap_or_default(),
+            Some(owner) => rpc_client::query(&self.0, owner.node, ask::VmStatus(vm.id)).await.unwrap_or_default(),
             None => VmRuntimeStatus { runtime: Some(VmRunStateView::None), ..VmRuntimeStatus::default() },
         }
     }
@@ -85,7 +85,7 @@ impl DaemonApiService {
             }
             // The source still has the progress while the VM is arriving.
             OperationKind::Migrate { vm, from, .. } if operation.ended.is_none() => {
-                rpc_client::query(&self.0, from, ask::Doing(vm)).await.unwrap_or_default().progress
+                rpc_client::query(&self.0, from, ask::VmStatus(vm)).await.unwrap_or_default().progress
             }
             OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
         };
@@ -309,7 +309,7 @@ impl Cluster for DaemonApiService {
         let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
         let node = find_node(&state, name)?;
         let mut view = builder.node(node);
-        view.refused = rpc_client::query(&self.0, node.id, ask::Refused).await;
+        view.refused = rpc_client::query(&self.0, node.id, ask::RejectedRequests).await;
         Ok(view)
     }
 
@@ -385,8 +385,8 @@ impl Cluster for DaemonApiService {
         let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
         let (to, storage_options) = (find_host(&state, &to)?, storage::StorageMigrationOptions { storage, pool });
         let along = self.checker(&state, &self.health().await).check_migration(vm, to, &storage_options).await?;
-        let wishes = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
-        let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, wishes, along });
+        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along });
         let (id, _) = self.propose(command).await?;
         let state = self.applied();
         let operation = state.operations.get(&id).ok_or_else(|| {
@@ -402,12 +402,12 @@ impl Cluster for DaemonApiService {
         let (vm, checker) = (find_vm(&state, name)?, self.checker(&state, &health));
         let owner = Some(vm.phase.owner().map_or(vm.home, |owner| owner.node));
         let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
-        let wishes = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
         let storage_options = storage::StorageMigrationOptions { storage, pool };
         let targets = match &to {
             Some(to) => {
                 let to = find_host(&state, to)?;
-                vec![checker.check_target(vm, to, &storage_options, Some(&wishes)).await]
+                vec![checker.check_target(vm, to, &storage_options, Some(&options)).await]
             }
             None => {
                 let others = state.hosts().filter(|node| Some(node.id) != owner);
@@ -499,8 +499,8 @@ impl Cluster for DaemonApiService {
         {
             // Skips the checks of a user's migration: the secondary may take the VM regardless of affinity rules.
             let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: throttle, warm, .. } = MigrateVm::to("");
-            let (wishes, along) = (MigrationOptions { blackout_ms_max, bandwidth, throttle, warm }, Vec::new());
-            let swap = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: secondary.node, wishes, along };
+            let (options, along) = (MigrationOptions { blackout_ms_max, bandwidth, throttle, warm }, Vec::new());
+            let swap = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: secondary.node, options, along };
             self.propose(swap.into()).await?;
             return self.vm_view_by_name(name).await;
         }
@@ -522,7 +522,7 @@ impl Cluster for DaemonApiService {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let owner = lockstep_primary(vm)?;
-        rpc_client::command(&self.0, owner.node, ask::Compare(vm.id), "compare the copy of the VM")
+        rpc_client::command(&self.0, owner.node, ask::VerifySecondary(vm.id), "compare the copy of the VM")
             .await
             .map_err(|error| error.vm(name))?;
         self.vm_view_by_name(name).await

@@ -67,7 +67,7 @@ impl Chaos for DaemonApiService {
         // A missing permission would mask the other reasons, which are the ones wanted here.
         let permission = state.chaos.permission_at(host_ms()).map_or(OpId([0; 16]), |permission| permission.id);
         // An unresponsive node is already reported as a cluster problem.
-        let rpc = ask::CanBreak(fault_request(&state, target, &request, permission)?);
+        let rpc = ask::CheckFault(fault_request(&state, target, &request, permission)?);
         let response = rpc_client::query(&self.0, target.node.id, rpc).await;
         prediction.impossible = response.and_then(Result::err).map(|error| Problem {
             subjects: *error.subjects,

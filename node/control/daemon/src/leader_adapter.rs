@@ -92,7 +92,7 @@ impl LeaderContext for DaemonApiService {
     }
 
     fn retained_memory(&self, vm: VmId, on: NodeId) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(async move { rpc_client::query(&self.0, on, ask::Remnant(vm)).await.flatten() })
+        Box::pin(async move { rpc_client::query(&self.0, on, ask::RetainedMemory(vm)).await.flatten() })
     }
 
     fn migration_target<'a>(

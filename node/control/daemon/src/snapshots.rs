@@ -262,7 +262,7 @@ fn resolve_target<'a>(
         (Some(vm), None) => {
             let vm = find_vm(state, vm)?;
             // ISOs do not change, and are not part of the system.
-            let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Disc(_)));
+            let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Iso(_)));
             let volumes: Vec<&Volume> = own.filter_map(|disk| state.volumes.get(&disk.volume)).collect();
             if volumes.is_empty() {
                 return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {} has no volumes", vm.spec.name))

@@ -99,8 +99,8 @@ impl ApiViewBuilder<'_> {
             drain: node.drain.as_ref().map(|drain| api::DrainView {
                 operation: drain.op.to_string(),
                 since: drain.since,
-                reason: drain.wish.reason.clone(),
-                deadline: drain.wish.deadline,
+                reason: drain.spec.reason.clone(),
+                deadline: drain.spec.deadline,
                 left: self.remaining_vms(node.id),
             }),
             refused: None,
@@ -223,10 +223,10 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn isos(&self, spec: &vm::VmSpec) -> Vec<api::DiscView> {
+    fn isos(&self, spec: &vm::VmSpec) -> Vec<api::IsoView> {
         let view = |(volume, drive): (_, u8)| {
             let volume = self.state.volumes.get(&volume)?;
-            Some(api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
+            Some(api::IsoView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
         };
         let mut isos: Vec<_> = spec.isos().filter_map(view).collect();
         isos.sort_by_key(|iso| iso.drive);
@@ -265,7 +265,7 @@ impl ApiViewBuilder<'_> {
 
     pub(crate) fn operation(&self, operation: &Operation, progress: Option<api::ProgressView>) -> api::OperationView {
         let (kind, from, to, options) = match &operation.kind {
-            OperationKind::Migrate { from, to, wishes: options, .. } => {
+            OperationKind::Migrate { from, to, options, .. } => {
                 (api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
             }
             OperationKind::MoveVolume { from_place, to_place, .. } => {

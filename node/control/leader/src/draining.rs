@@ -59,7 +59,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         let now = daemon.now();
         let in_time = |deadline: Option<u64>| deadline.is_none_or(|deadline| now < deadline);
         let drained =
-            state.nodes.values().filter(|node| node.drain.as_ref().is_some_and(|drain| in_time(drain.wish.deadline)));
+            state.nodes.values().filter(|node| node.drain.as_ref().is_some_and(|drain| in_time(drain.spec.deadline)));
         let drained: Vec<NodeId> = drained.map(|node| node.id).collect();
         if *daemon.consensus().leader().borrow() != Some(daemon.node()) {
             attempts.clear();
@@ -84,7 +84,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
 fn is_overdue(state: &ClusterState, node: &Node, now: UnixMs) -> bool {
     let Some(drain) = &node.drain else { return false };
     let runs = state.operations.get(&drain.op).is_some_and(|operation| operation.ended.is_none());
-    runs && drain.wish.deadline.is_some_and(|deadline| deadline <= now)
+    runs && drain.spec.deadline.is_some_and(|deadline| deadline <= now)
 }
 
 /// Migrates VMs with restart protection off this node before it shuts down. Returns when all that can leave have left.

@@ -38,7 +38,7 @@ use pollux_wire::rpc_error_codes::BoxError;
 /// The leader's view of the nodes' health. `None`: the leader could not be asked.
 pub type NodeHealthMap = Option<BTreeMap<NodeId, NodeHealth>>;
 
-/// What the leader tasks need from their daemon.
+/// The daemon's services for the leader tasks.
 ///
 /// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR
 /// 0044).

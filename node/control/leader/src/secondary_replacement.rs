@@ -110,5 +110,5 @@ fn is_progressing(state: &ClusterState, health: &NodeHealthMap, volume: &Volume)
 /// The secondary's node, if it is drained and the VM is not exempt.
 fn drained_secondary(state: &ClusterState, vm: &Vm) -> Option<NodeId> {
     let node = state.nodes.get(&vm.owner_and_secondary().1?.node)?;
-    node.drain.as_ref().filter(|drain| !drain.wish.without.contains(&vm.id)).map(|_| node.id)
+    node.drain.as_ref().filter(|drain| !drain.spec.without.contains(&vm.id)).map(|_| node.id)
 }

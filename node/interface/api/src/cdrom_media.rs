@@ -13,7 +13,8 @@ pub const WINDOWS_DISK_BYTES_DEFAULT: u64 = 64 << 30;
 
 /// An ISO in a VM's CD-ROM drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct DiscView {
+#[serde(rename = "DiscView")]
+pub struct IsoView {
     /// Name of the volume.
     pub volume: String,
     /// Size in bytes.
@@ -24,16 +25,16 @@ pub struct DiscView {
 
 /// Insert a volume into a VM's first empty CD-ROM drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct InsertDisc {
+#[serde(rename = "InsertDisc", deny_unknown_fields)]
+pub struct InsertIso {
     /// The volume. It must not be attached to a VM.
     pub volume: String,
 }
 
 /// Eject an ISO from a VM. Its volume is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct EjectDisc {
+#[serde(rename = "EjectDisc", deny_unknown_fields)]
+pub struct EjectIso {
     /// The volume.
     pub volume: String,
     /// Eject even if the guest has locked the tray.

@@ -207,14 +207,6 @@ pub struct VmForecast {
     pub to: Option<String>,
 }
 
-impl VmForecast {
-    /// Prefix of the problem text for a VM that would be down. Never reword it: the CLI of 0.3.0 searches for it.
-    #[must_use]
-    pub fn outage_message(&self) -> String {
-        format!("VM {} would be down", self.vm)
-    }
-}
-
 /// Outcome of an injected fault for a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]

@@ -52,8 +52,8 @@ pub use access::{
     UploadedFileView, UserRole, UserView, WEB_PORT,
 };
 pub use cdrom_media::{
-    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, InsertDisc, InstallVm, SCREEN_PROTOCOL,
-    WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+    EjectIso, INSTALL_DISK_BYTES_DEFAULT, InsertIso, InstallVm, IsoView, SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT,
+    iso_volume_name,
 };
 pub use chaos::{
     AbortChaosRequest, AllowFaults, ChaosPermissionView, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay,
@@ -70,8 +70,8 @@ pub use import_export::{
     TransferKind,
 };
 pub use migration::{
-    BLACKOUT_MS_DEFAULT, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
-    MigrationVolumePlanView, Obstacle, Preflight, PreflightView,
+    BLACKOUT_MS_DEFAULT, Blocker, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
+    MigrationVolumePlanView, Preflight, PreflightView,
 };
 pub use node::{
     LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogStatusView, RejectionCounts, RemoveNode,

@@ -17,7 +17,8 @@ pub enum MigrationStorageMode {
     /// Nothing is copied. The migration is rejected unless all volumes are in sync at the target.
     ComputeOnly,
     /// Nothing is copied. The VM uses volumes without a replica at the target over the network.
-    FromAfar,
+    #[serde(rename = "from-afar")]
+    RemoteStorage,
 }
 
 /// Migrate a VM: live if it is running; if it is stopped, its home changes.
@@ -115,10 +116,10 @@ pub struct MigrationDryRunTargetView {
     /// True if there are no blockers.
     pub fits: bool,
     /// Blockers.
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<Blocker>,
     /// Warnings that do not block the migration.
     #[serde(default)]
-    pub notes: Vec<Obstacle>,
+    pub notes: Vec<Blocker>,
     /// Expected cost; `null` if no target was requested, or the measurement failed.
     pub forecast: Option<MigrationForecastView>,
     /// Reason for the missing forecast.
@@ -144,7 +145,8 @@ pub struct MigrationVolumePlanView {
 
 /// A blocker that prevents a VM from running on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Obstacle {
+#[serde(rename = "Obstacle")]
+pub struct Blocker {
     /// Category: `cpu`, `qemu`, `machine`, `memory`, `network`, `mtu`, `files`, `tracking`, `peer`,
     /// `phase`, `storage`.
     pub about: String,
@@ -152,7 +154,7 @@ pub struct Obstacle {
     pub what: String,
 }
 
-impl Obstacle {
+impl Blocker {
     /// Creates a blocker.
     #[must_use]
     pub fn new(about: &str, what: impl Into<String>) -> Self {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EventView, Obstacle, OperationView, Problem, VmView};
+use crate::{Blocker, EventView, OperationView, Problem, VmView};
 
 /// Number of recent events in the response.
 pub const RECENT_EVENTS_MAX: usize = 5;
@@ -41,5 +41,5 @@ pub struct PlacementCandidateView {
     /// True if there are no blockers.
     pub fits: bool,
     /// Blockers.
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<Blocker>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Obstacle;
+use crate::Blocker;
 
 /// Protection of a VM against the loss of its host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -131,7 +131,7 @@ pub struct LockstepPreflight {
     /// True if a secondary is available now.
     pub fits: bool,
     /// Blockers that apply to every node.
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<Blocker>,
     /// Every other node, by name.
     pub nodes: Vec<SecondaryCandidateView>,
     /// Expected overhead with the first eligible node; `null`: see `no_forecast`.
@@ -150,7 +150,7 @@ pub struct SecondaryCandidateView {
     /// True if there are no blockers.
     pub fits: bool,
     /// Blockers.
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<Blocker>,
 }
 
 /// Expected lockstep overhead under the guest's load during the sample.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CreateNic, DiskView, GuestWatchdogAction, Obstacle, Protection, SecondaryView, SetVm, SetVmAffinity,
+    Blocker, CreateNic, DiskView, GuestWatchdogAction, Protection, SecondaryView, SetVm, SetVmAffinity,
     VmPlacementPriority,
 };
 
@@ -139,7 +139,7 @@ pub struct VmView {
     pub screen: bool,
     /// The ISOs in those drives.
     #[serde(default)]
-    pub discs: Vec<crate::DiscView>,
+    pub discs: Vec<crate::IsoView>,
     /// Volume with the variables of its UEFI firmware; `null`: it boots by a BIOS or from a kernel.
     #[serde(default)]
     pub firmware: Option<String>,
@@ -187,7 +187,7 @@ pub struct VmView {
     /// Missing prerequisites on its home, such as a bridge or the kernel image; it starts once they exist. Only
     /// returned when creating a VM that should start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waits_for: Option<Vec<Obstacle>>,
+    pub waits_for: Option<Vec<Blocker>>,
     /// Current operation.
     pub operation: Option<String>,
     /// Protection against the loss of its host.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CreateNic, CreateVm, Obstacle, SetVm};
+use crate::{Blocker, CreateNic, CreateVm, SetVm};
 
 /// All settings of a VM, including those that are pending until its next start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -82,8 +82,8 @@ pub struct VmPlan {
     pub node: String,
     /// Some settings are pending until the VM's next start.
     pub restart_required: bool,
-    /// What a new VM would have to wait for on that node.
-    pub waits_for: Vec<Obstacle>,
+    /// Blockers that would delay the start of a new VM on that node.
+    pub waits_for: Vec<Blocker>,
 }
 
 /// One changed setting.

@@ -195,8 +195,8 @@ pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> Stri
 /// The names of all its volumes.
 #[must_use]
 pub fn volumes(vm: &VmView) -> Vec<String> {
-    let discs = vm.discs.iter().map(|disc| &disc.volume);
-    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(&vm.tpm).chain(discs).cloned().collect()
+    let isos = vm.discs.iter().map(|iso| &iso.volume);
+    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(&vm.tpm).chain(isos).cloned().collect()
 }
 
 /// The data of a VM that may be unsaved.

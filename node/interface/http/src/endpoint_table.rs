@@ -53,8 +53,8 @@ macro_rules! verbs {
                 Operator Start POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
                 Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
                 Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
-                Operator Write POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
-                Operator Write POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Eject an ISO from a VM, even while it runs";
+                Operator Write POST "/v1/vms/{name}/insert" insert_iso(name): InsertIso -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
+                Operator Write POST "/v1/vms/{name}/eject" eject_iso(name): EjectIso -> VmView, "Eject an ISO from a VM, even while it runs";
                 Operator Write POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
                 Operator Write POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
                 Admin Write POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptStaleReplicaRequest -> VolumeView, "Override: continue with an older replica";
@@ -142,8 +142,8 @@ pub(crate) mod types {
     pub(crate) use pollux_api::{
         AbortChaosRequest, AcceptStaleReplicaRequest, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
         BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode,
-        DrainPlan, EjectDisc, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView,
-        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, IssuedUserKeyView,
+        DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView,
+        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
         JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
         OperationView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView,
         ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest,

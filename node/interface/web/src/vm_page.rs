@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 use pollux_api::{
-    Desired, DiscView, DiskView, NicView, Protection, ResourceUsageSample, SnapshotView, UserRole,
-    VmOwnershipPhaseView, VmView, VolumeHealth,
+    Desired, DiskView, IsoView, NicView, Protection, ResourceUsageSample, SnapshotView, UserRole, VmOwnershipPhaseView,
+    VmView, VolumeHealth,
 };
 use pollux_display::{
     units::{bytes, mib},
@@ -114,7 +114,7 @@ fn disks(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
 }
 
 fn cdroms(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
-    let row = |iso: &DiscView| {
+    let row = |iso: &IsoView| {
         let cells = volume_cells(&ctx, &iso.volume, iso.size_bytes, devices::eject(vm, iso).button(ctx));
         (format!("disc-{}", iso.volume), cells)
     };

@@ -1,6 +1,6 @@
 //! User errors: each has its exit code and a message that names the object, and changes nothing.
 
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use serde_json::Value;
 
 use crate::harness::{TestCluster, reason, wait_until};
@@ -85,7 +85,7 @@ fn failed_start_is_explained_and_retried() {
     let cluster = TestCluster::new(3);
     let missing = "/nowhere/vmlinuz cannot be read there";
     cluster.set_fakes(|fakes| {
-        fakes.blockers.insert("n2".into(), vec![Obstacle::new("files", missing)]);
+        fakes.blockers.insert("n2".into(), vec![Blocker::new("files", missing)]);
         fakes.start_errors.insert("n2".into(), missing.into());
     });
 

@@ -1,4 +1,4 @@
-//! What the cluster reports about a dead host, and whether its advice works.
+//! The cluster's reports about a dead host, and the advice in them.
 
 use std::collections::BTreeMap;
 

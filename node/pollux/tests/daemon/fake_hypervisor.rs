@@ -21,7 +21,7 @@ use pollux_agent::{
     },
     platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_replication::{
     ConsoleLog, PagedMemory, ReplicableGuest, ReplicatedGuestError,
@@ -43,7 +43,7 @@ pub(crate) struct FakeHostState {
     /// Nodes on which every start fails, with the reason.
     pub(crate) start_errors: BTreeMap<String, String>,
     /// Blockers that each node reports for any VM.
-    pub(crate) blockers: BTreeMap<String, Vec<Obstacle>>,
+    pub(crate) blockers: BTreeMap<String, Vec<Blocker>>,
     /// Guests do not react to their power button.
     pub(crate) ignores_shutdown: bool,
     /// Guests hang when they are to shut down, and their watchdogs expire.
@@ -144,7 +144,7 @@ impl HostHypervisorBackend for FakeHost {
     }
 
     /// Reports only the configured blockers; start errors appear at launch.
-    async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
+    async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker> {
         self.hosts.change(|state| state.checks.push((spec.name.clone(), Instant::now())));
         // The sender lives as long as this.
         let _ =

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use pollux_api::{ImportVm, Obstacle, VmRunStateView};
+use pollux_api::{Blocker, ImportVm, VmRunStateView};
 use serde_json::{Value, json};
 
 use crate::harness::{SSH_KEY, TestCluster, assert_response, wait_for, wait_until};
@@ -23,7 +23,7 @@ fn new_vm_waits_for_missing_prerequisites() {
     let cluster = TestCluster::new(2);
     let (bridge, file) = ("it has no bridge br9", "/boot/none cannot be read there: No such file");
     cluster.set_fakes(|fakes| {
-        let lacks = vec![Obstacle::new("network", bridge), Obstacle::new("files", file)];
+        let lacks = vec![Blocker::new("network", bridge), Blocker::new("files", file)];
         fakes.blockers.insert("n2".into(), lacks);
         fakes.start_errors.insert("n2".into(), bridge.into());
     });
@@ -54,7 +54,7 @@ fn new_vm_waits_for_missing_prerequisites() {
 fn a_vm_that_could_never_start_on_its_node_is_refused() {
     let cluster = TestCluster::new(1);
     cluster.set_fakes(|fakes| {
-        fakes.blockers.insert("n1".into(), vec![Obstacle::new("memory", "it has 5 MiB of memory to spare")])
+        fakes.blockers.insert("n1".into(), vec![Blocker::new("memory", "it has 5 MiB of memory to spare")])
     });
     cluster.run("vm create web --kernel /boot/vmlinuz").failed(4, &["web", "5 MiB", "nothing was changed"]);
     assert_eq!(cluster.json("vm list"), json!([]));
@@ -81,7 +81,7 @@ fn image_import_is_validated_before_copying() {
     cluster.pool("n1", "fast");
     cluster.run("volume create data --size 1M --pool n1:fast").success();
     cluster
-        .set_fakes(|fakes| fakes.blockers.insert("n1".into(), vec![Obstacle::new("network", "it has no bridge br9")]));
+        .set_fakes(|fakes| fakes.blockers.insert("n1".into(), vec![Blocker::new("network", "it has no bridge br9")]));
     let (image, long) = (image(&cluster, 1), "a".repeat(36));
     for (name, more, code, expected) in [
         ("web", "", 4, "VM web already exists"),

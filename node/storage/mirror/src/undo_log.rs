@@ -36,12 +36,12 @@ pub struct EpochBoundary {
 pub struct UndoLog<D> {
     /// The last epoch that ended. `None`: nothing is kept.
     epoch: Option<EpochBoundary>,
-    steps: VecDeque<UndoEntry<D>>,
+    steps: VecDeque<UndoLogRecord<D>>,
     bytes: u64,
 }
 
 #[derive(Debug)]
-enum UndoEntry<D> {
+enum UndoLogRecord<D> {
     EpochEnd(u64),
     Flushed,
     Overwritten { range: Range<u64>, old_data: D, bytes: u64 },
@@ -89,16 +89,16 @@ impl<D> UndoLog<D> {
         }
         if let Some(last) = self.epoch.filter(|last| last.ended + 1 < epoch.ended) {
             // Nothing was written since the first missed boundary: a replica receives the latest one before any write.
-            self.steps.push_back(UndoEntry::EpochEnd(last.ended + 1));
+            self.steps.push_back(UndoLogRecord::EpochEnd(last.ended + 1));
         }
         if self.epoch.is_none_or(|last| last.ended < epoch.ended) {
-            self.steps.push_back(UndoEntry::EpochEnd(epoch.ended));
+            self.steps.push_back(UndoLogRecord::EpochEnd(epoch.ended));
             self.epoch = Some(epoch);
         }
-        let is_safe = |step: &UndoEntry<D>| matches!(step, UndoEntry::EpochEnd(ended) if *ended <= epoch.safe);
+        let is_safe = |step: &UndoLogRecord<D>| matches!(step, UndoLogRecord::EpochEnd(ended) if *ended <= epoch.safe);
         let safe = self.steps.iter().rposition(is_safe).map_or(0, |last| last + 1);
         for step in self.steps.drain(..safe) {
-            if let UndoEntry::Overwritten { bytes, .. } = step {
+            if let UndoLogRecord::Overwritten { bytes, .. } = step {
                 self.bytes -= bytes;
             }
         }
@@ -113,14 +113,14 @@ impl<D> UndoLog<D> {
             return Err(UndoLogError::Full);
         }
         self.bytes += bytes;
-        self.steps.push_back(UndoEntry::Overwritten { range, old_data, bytes });
+        self.steps.push_back(UndoLogRecord::Overwritten { range, old_data, bytes });
         Ok(())
     }
 
     /// Everything that had ended is on stable storage, and the requester is about to be told.
     pub fn record_flush(&mut self) {
-        if !matches!(self.steps.back(), None | Some(UndoEntry::Flushed)) {
-            self.steps.push_back(UndoEntry::Flushed);
+        if !matches!(self.steps.back(), None | Some(UndoLogRecord::Flushed)) {
+            self.steps.push_back(UndoLogRecord::Flushed);
         }
     }
 
@@ -135,13 +135,15 @@ impl<D> UndoLog<D> {
         if last.safe > to {
             return Err(UndoLogError::Expired(to));
         }
-        while matches!(self.steps.back(), Some(UndoEntry::EpochEnd(ended)) if *ended > to) {
+        while matches!(self.steps.back(), Some(UndoLogRecord::EpochEnd(ended)) if *ended > to) {
             self.steps.pop_back();
         }
         Ok(match self.steps.back() {
-            None | Some(UndoEntry::EpochEnd(_)) => None,
-            Some(UndoEntry::Flushed) => Some(DiskWriteUndoStep::Flush),
-            Some(UndoEntry::Overwritten { range, old_data, .. }) => Some(DiskWriteUndoStep::Restore(range, old_data)),
+            None | Some(UndoLogRecord::EpochEnd(_)) => None,
+            Some(UndoLogRecord::Flushed) => Some(DiskWriteUndoStep::Flush),
+            Some(UndoLogRecord::Overwritten { range, old_data, .. }) => {
+                Some(DiskWriteUndoStep::Restore(range, old_data))
+            }
         })
     }
 
@@ -154,17 +156,18 @@ impl<D> UndoLog<D> {
         if last.is_some_and(|last| last.safe > to) {
             return Err(UndoLogError::Expired(to));
         }
-        let is_later =
-            move |step: &&UndoEntry<D>| last.is_some() && !matches!(step, UndoEntry::EpochEnd(ended) if *ended <= to);
+        let is_later = move |step: &&UndoLogRecord<D>| {
+            last.is_some() && !matches!(step, UndoLogRecord::EpochEnd(ended) if *ended <= to)
+        };
         Ok(self.steps.iter().rev().take_while(is_later).filter_map(|step| match step {
-            UndoEntry::Overwritten { range, old_data, .. } => Some((range, old_data)),
-            UndoEntry::EpochEnd(_) | UndoEntry::Flushed => None,
+            UndoLogRecord::Overwritten { range, old_data, .. } => Some((range, old_data)),
+            UndoLogRecord::EpochEnd(_) | UndoLogRecord::Flushed => None,
         }))
     }
 
     /// The last step has been done.
     pub fn confirm_undo(&mut self) {
-        if let Some(UndoEntry::Overwritten { bytes, .. }) = self.steps.pop_back() {
+        if let Some(UndoLogRecord::Overwritten { bytes, .. }) = self.steps.pop_back() {
             self.bytes -= bytes;
         }
     }

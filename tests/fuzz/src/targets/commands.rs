@@ -133,7 +133,7 @@ impl FuzzedProposalLog {
             10 => VmCommand::ReleaseLost { vm, expect, operator: text(input)? }.into(),
             11 | 12 => {
                 let (options, along) = (migration_options(input)?, self.pick_volumes(input, vm, node)?);
-                VmCommand::BeginMove { vm, expect, to: node, wishes: options, along }.into()
+                VmCommand::BeginMove { vm, expect, to: node, options, along }.into()
             }
             13 => {
                 VmCommand::SetDesired { vm, desired: desired(input)?, home: input.ratio(1, 4)?.then_some(node) }.into()

@@ -42,9 +42,9 @@ pub enum ClusterSimMilestone {
     /// A secondary that kept its copy did a trial load for its new pair.
     TriedBesideEpochs,
     /// A standby started from retained memory with a trace.
-    BeganWithTracedRemnant,
+    BeganWithTracedMemory,
     /// A standby started from retained memory without a trace.
-    BeganWithUntracedRemnant,
+    BeganWithUntracedMemory,
     /// A secondary's standby was replaced, as for another device.
     StandbyWasReplaced,
 }

@@ -1,4 +1,4 @@
-//! Which nodes were disrupted during a run, and when. Some rules only hold while few things are broken.
+//! The node disruptions of a run, with their times. Some rules only hold while few things are broken.
 
 use std::time::Duration;
 

@@ -142,5 +142,5 @@ impl LeaderContext for SimLeaderTaskAdapter {
 /// A live migration, as users begin it.
 pub(super) fn migrate_command(vm: &Vm, to: NodeId) -> Command {
     let options = MigrationOptions { blackout_ms_max: 200, bandwidth: None, throttle: false, warm: false };
-    VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to, wishes: options, along: Vec::new() }.into()
+    VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to, options, along: Vec::new() }.into()
 }

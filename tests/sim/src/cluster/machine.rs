@@ -147,9 +147,9 @@ impl GuestLauncher for SimQemuLauncher {
         let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestInitialState::RetainedMemory);
         match retained {
             Some((_, RetainedMemoryInfo { trace: Some(_) })) => {
-                self.host.recorder.reach(ClusterSimMilestone::BeganWithTracedRemnant)
+                self.host.recorder.reach(ClusterSimMilestone::BeganWithTracedMemory)
             }
-            Some(_) => self.host.recorder.reach(ClusterSimMilestone::BeganWithUntracedRemnant),
+            Some(_) => self.host.recorder.reach(ClusterSimMilestone::BeganWithUntracedMemory),
             None => store.remove(self.me.node, order.vm),
         }
         self.create(order, retained.map(|(memory, _)| memory)).await

@@ -33,7 +33,7 @@ pub enum ClusterSimNegativeControl {
     /// A write is acknowledged while a replica that lacks it is still in the in-sync set.
     ReplicaLeftBehind,
     /// A former owner's retained memory records its pair, but not the pages written since.
-    StaleRemnant,
+    StaleRetainedMemory,
 }
 
 impl ClusterSimNegativeControl {
@@ -45,7 +45,7 @@ impl ClusterSimNegativeControl {
     /// The first seed to try. For a rarely triggered defect, the one that last found it.
     #[must_use]
     pub fn first_seed(self) -> u64 {
-        if self == Self::StaleRemnant { 11 } else { 0 }
+        if self == Self::StaleRetainedMemory { 11 } else { 0 }
     }
 
     /// The fault that exposes a defect which other faults would mask. Such a run injects only this one, on the node of
@@ -61,7 +61,7 @@ impl ClusterSimNegativeControl {
             | Self::OutputNotHeld
             | Self::ClonedHost
             | Self::LevelOverstated
-            | Self::StaleRemnant
+            | Self::StaleRetainedMemory
             | Self::ReplicaLeftBehind => None,
         }
     }

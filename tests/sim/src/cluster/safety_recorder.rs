@@ -30,7 +30,7 @@ use super::{
     ClusterSimMilestone, ClusterSimNegativeControl, ClusterSimOutcome,
     disruption_history::{SimDisruptionHistory, SimDisruptionKind},
     replicas::{SimReplicas, SimVolumeWriteStamp},
-    retained_guest_ram::SimRetainedMemory,
+    simulated_retained_memory::SimRetainedMemory,
 };
 use crate::SeededSimRng;
 

@@ -55,7 +55,7 @@ enum PermittedGuestCopyLoss {
 impl PermittedGuestCopyLoss {
     fn name(self) -> &'static str {
         match self {
-            Self::Requested => "wished",
+            Self::Requested => "requested",
             Self::MayHaveActed => "may_have_acted",
             Self::Unresponsive => "silent",
             Self::TakenOver => "taken_over",

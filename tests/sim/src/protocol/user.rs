@@ -76,7 +76,7 @@ impl ProtocolSimWorld {
                 let (throttle, warm) = (self.rng.chance(300), self.rng.chance(150));
                 let options = MigrationOptions { blackout_ms_max, bandwidth: None, throttle, warm };
                 let (to, expect) = (self.pick_node(), vm.generation);
-                Some(VmCommand::BeginMove { vm: vm.id, expect, to, wishes: options, along: Vec::new() }.into())
+                Some(VmCommand::BeginMove { vm: vm.id, expect, to, options, along: Vec::new() }.into())
             }
             (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, 0..20) => {
                 Some(Command::Cancel { op: *op })

@@ -166,7 +166,7 @@ impl GuestDrives {
                     theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), socket });
                     attached.slot = Some(slot);
                 }
-                DiskRole::Disc(number) => {
+                DiskRole::Iso(number) => {
                     drives.tasks.spawn(server.serve_disk(drive));
                     theirs.cdroms.push(CdromNbdSocket { drive: number, socket });
                 }
@@ -222,7 +222,7 @@ impl GuestDrives {
         let (ours, socket) = socket_pair()?;
         let (reconnect, reconnects) = mpsc::channel(1);
         let (stop, stopped) = (self.stop.child_token(), CancellationToken::new());
-        let read_only = matches!(role, DiskRole::Disc(_));
+        let read_only = matches!(role, DiskRole::Iso(_));
         let server =
             DriveServer { ours, reconnects, stop: stop.clone(), stopped: stopped.clone(), vm, volume, read_only };
         let attached =
@@ -300,7 +300,7 @@ impl GuestDrives {
         let mut drives = self.all();
         let handovers = self.state().handovers.clone();
         if let (Some(all), Some(disks)) = (&handovers, &self.disks) {
-            let writable = drives.iter().enumerate().filter(|(_, it)| !matches!(it.role, DiskRole::Disc(_)));
+            let writable = drives.iter().enumerate().filter(|(_, it)| !matches!(it.role, DiskRole::Iso(_)));
             let volumes: Vec<_> =
                 writable.filter_map(|(number, it)| Some((it.volume, find_handover(it.volume, number, all)?))).collect();
             disks.rewind(self.vm, generation, &volumes).await;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use pollux_api::Obstacle;
+use pollux_api::Blocker;
 use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
@@ -122,7 +122,7 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         }
     }
 
-    async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
+    async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker> {
         self.find_blockers(spec).await
     }
 

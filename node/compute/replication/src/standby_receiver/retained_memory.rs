@@ -35,7 +35,7 @@ impl ReplicationSinkSession {
         let (trace, written) = trace.unzip();
         let runs: Vec<_> = written.iter().flat_map(|written| written.runs()).collect();
         for runs in runs.chunks(RUNS_MAX).chain(runs.is_empty().then_some(&runs[..])) {
-            send_message(send, &MessageToSource::Remnant { of: trace, written: runs.to_vec() }).await?;
+            send_message(send, &MessageToSource::RetainedMemory { of: trace, written: runs.to_vec() }).await?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(crate) struct GuestPreservationRole {
+pub(crate) struct KeptGuestRole {
     /// The generation under which the guest last ran.
     generation: Generation,
     stage: PreservationStage,
@@ -41,7 +41,7 @@ enum PreservationStage {
     RetryAt(Millis),
 }
 
-impl GuestPreservationRole {
+impl KeptGuestRole {
     pub(crate) fn running(generation: Generation) -> Self {
         Self { generation, stage: PreservationStage::Running, powered_off: false, exit_reason: None }
     }

@@ -13,7 +13,7 @@ use crate::{
     Effects, Millis, VmCore, VmEffect, VmEvent, VmRoleActivityKind,
     replicated_state_view::VmRecordForActor,
     role::{
-        GuestPreservationRole, MigrationSourceRole, ReleasingRole, RoleTransition, SecondaryRole, VmRole,
+        KeptGuestRole, MigrationSourceRole, ReleasingRole, RoleTransition, SecondaryRole, VmRole,
         lockstep_primary::{self, PrimaryPairing},
     },
 };
@@ -170,7 +170,7 @@ impl RunningRole {
         // Its secondary cannot take it over, or was lost while it was to do that.
         let stays = core.handoff_timed_out || (core.exiting && self.handed_off.is_some() && !protects);
         if stays && core.keeping && self.resumed && self.exit_reason.is_none() && !self.powered_off {
-            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
+            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::running(self.generation)));
         }
         // The result of the resume is not known yet; if the guest did not run, its source has a complete copy.
         let is_arriving = self.arrival.is_some() && matches!(record.phase, VmOwnershipPhase::Arriving { .. });
@@ -198,7 +198,7 @@ impl RunningRole {
         let can_keep = self.has_run || !self.as_of_epoch;
         let is_paused = self.pause == Some(ExpiredLeasePause::Paused);
         if core.keeping && at_rest && can_keep && is_paused && self.pairing.is_unpaired() {
-            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::paused(self.generation)));
+            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::paused(self.generation)));
         }
         if !self.powered_off && self.pause_without_lease(core, fx) {
             return RoleTransition::Stay(VmRole::Running(self));
@@ -213,7 +213,7 @@ impl RunningRole {
             core.commit_to_lease(fx, &record, self.generation);
         }
         if core.keeping && self.resumed && at_rest && self.pairing.is_unpaired() && !self.powered_off {
-            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
+            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::running(self.generation)));
         }
         if self.powered_off {
             return ReleasingRole::enter_powered_off(self.generation, core.power_off_cause(&record));
@@ -332,8 +332,8 @@ impl RunningRole {
         core.close_gate(fx);
         fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
         RoleTransition::Switch(VmRole::Keeping(match self.pause {
-            Some(ExpiredLeasePause::Paused) => GuestPreservationRole::paused(generation),
-            Some(ExpiredLeasePause::Pausing) | None => GuestPreservationRole::running(generation),
+            Some(ExpiredLeasePause::Paused) => KeptGuestRole::paused(generation),
+            Some(ExpiredLeasePause::Pausing) | None => KeptGuestRole::running(generation),
         }))
     }
 

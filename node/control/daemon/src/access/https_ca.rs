@@ -23,7 +23,7 @@ pub(crate) const NAMES_MAX: usize = 32;
 /// The CA certificate. The first call commits it.
 pub(crate) async fn certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ApiError> {
     if daemon.applied().access.authority.is_empty() {
-        let certificate = query_key_holders(daemon, || ask::WebAuthority).await.map_err(|error| {
+        let certificate = query_key_holders(daemon, || ask::HttpsCaCertificate).await.map_err(|error| {
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
                 .todo("start a node that has it; `pollux cluster share-key` copies it to another one")
         })?;
@@ -46,7 +46,7 @@ pub(crate) fn revocations(daemon: &DaemonContext) -> RevokedNodeCertificates {
 
 /// Has the CA sign a certificate.
 pub(crate) async fn sign(daemon: &DaemonContext, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
-    Ok(query_key_holders(daemon, || ask::SignPort(request.clone())).await?)
+    Ok(query_key_holders(daemon, || ask::SignHttpsCertificate(request.clone())).await?)
 }
 
 async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>>(

@@ -96,7 +96,7 @@ impl DaemonApiService {
     async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> HttpsEndpointView {
         let (address, shut) = match state.level {
             ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
-            _ => match rpc_client::query(&self.0, node.id, ask::Port).await {
+            _ => match rpc_client::query(&self.0, node.id, ask::HttpsAddress).await {
                 Some(Ok(address)) => (Some(address), None),
                 Some(Err(error)) => (None, Some(error.0)),
                 None => (None, Some("the node does not respond".to_owned())),

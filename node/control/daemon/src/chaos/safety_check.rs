@@ -4,6 +4,7 @@ use pollux_api::{ApiError, ErrorCode, FaultForecast, InjectFault, Problem, Probl
 use pollux_http::Cluster as _;
 use pollux_state::{
     ClusterState,
+    frozen_reason_texts::vm_outage,
     node::Node,
     vm::{Protection, Vm},
 };
@@ -51,7 +52,7 @@ impl DaemonApiService {
 fn outage_problem(state: &ClusterState, node: &Node, prediction: &VmForecast) -> Option<Problem> {
     let vm = state.vms.values().find(|vm| prediction.fate == VmFate::Down && vm.spec.name == prediction.vm)?;
     let (cause, todo) = outage_cause(state, node, vm);
-    let what = format!("{}, as {cause}", prediction.outage_message());
+    let what = format!("{}, as {cause}", vm_outage(&prediction.vm));
     Some(Problem::new(ProblemCode::FaultStopsVm, what, todo).vms([&prediction.vm]))
 }
 

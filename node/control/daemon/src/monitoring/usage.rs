@@ -83,7 +83,7 @@ impl ResourceUsage for DaemonApiService {
 
     async fn node_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
         let node = find_host(&self.applied(), name)?.id;
-        let response = rpc_client::query(&self.0, node, ask::Past(None)).await;
+        let response = rpc_client::query(&self.0, node, ask::UsageHistory(None)).await;
         response.ok_or_else(|| {
             let message = format!("{name} does not report its usage: it is down, or runs an older version");
             ApiError::new(ErrorCode::NodeUnreachable, message).node(name).todo(format!("see `pollux node show {name}`"))
@@ -95,7 +95,7 @@ impl ResourceUsage for DaemonApiService {
         let (vm, hosts) = (find_vm(&state, name)?.id, self.responsive_hosts(&state).await);
         // It may have run on any of them within the hour.
         let response =
-            join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Past(Some(vm))))).await;
+            join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::UsageHistory(Some(vm))))).await;
         let mut all: Vec<ResourceUsageSample> = response.into_iter().flatten().flatten().collect();
         all.sort_by_key(|usage| usage.at);
         Ok(all)

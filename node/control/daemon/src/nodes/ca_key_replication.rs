@@ -67,7 +67,7 @@ impl DaemonApiService {
                     "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
                 )
             })?;
-            rpc_client::ca_key_command(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
+            rpc_client::ca_key_command(&self.0, holder, ask::SendCaKey(node.id), "copy the CA key").await?;
         }
         pollux_http::Cluster::node(self, name).await
     }
@@ -79,7 +79,7 @@ pub(crate) async fn send_key(daemon: &DaemonContext, to: NodeId) -> Result<(), C
         return Err(ClusterCaKeyError::NotMember(to));
     }
     let authority = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
-    let key = ask::TakeKey(CaKey(authority.to_pem()));
+    let key = ask::StoreCaKey(CaKey(authority.to_pem()));
     rpc_client::ca_key_command(daemon, to, key, "store the CA key").await.map_err(ClusterCaKeyError::Transfer)
 }
 

@@ -22,7 +22,7 @@ const SKEW_THRESHOLD_MS: u64 = 3_000;
 /// reported).
 pub(crate) async fn query_node(daemon: &DaemonContext, node: NodeId) -> (GuestProblems, Option<i64>) {
     let sent_at = daemon.wall.now();
-    let report = rpc_client::query(daemon, node, ask::Troubles).await.unwrap_or_default();
+    let report = rpc_client::query(daemon, node, ask::VmProblems).await.unwrap_or_default();
     let ahead = report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, daemon.wall.now()).cast_signed());
     (report, ahead)
 }

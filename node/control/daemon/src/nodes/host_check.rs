@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn missing_host_features_are_reported() {
-        let bare = HostCapabilities::default().with_missing(FENCE, "VMs with network cards cannot run here");
+        let bare = HostCapabilities::default().with_missing(FENCE, "VMs with NICs cannot run here");
         let lacks = failed_checks(&bare, Err("there is no UEFI firmware"), false);
         for needed in ["QEMU", "guests", "finding devices"] {
             assert!(lacks.contains(&(needed.to_owned(), CheckState::Missing)), "{needed}: {lacks:?}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pollux_agent::VmNetworkWarnings;
-use pollux_api::{ApiError, FaultView, FaultWay, Obstacle, RejectionCounts, StorageFaultTarget, VerificationView};
+use pollux_api::{ApiError, Blocker, FaultView, FaultWay, RejectionCounts, StorageFaultTarget, VerificationView};
 use pollux_pools::{PoolUsage, ReplicaComparisonSummary};
 use pollux_replication::lockstep_forecast::EpochForecast;
 use pollux_state::{
@@ -56,10 +56,11 @@ pub(crate) trait RpcMethod {
     fn into_request(self) -> RpcRequest;
 }
 
+/// Declares the RPCs. `as "Name"` keeps the name that released daemons use on the wire.
 macro_rules! rpcs {
-    ($($(#[$what:meta])* $name:ident $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident;)*) => {
+    ($($(#[$what:meta])* $name:ident $(as $wire:literal)? $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident;)*) => {
         #[derive(Debug, Serialize, Deserialize)]
-        pub(crate) enum RpcRequest { $($(#[$what])* $name $(($($type),+))?,)* }
+        pub(crate) enum RpcRequest { $($(#[$what])* $(#[serde(rename = $wire)])? $name $(($($type),+))?,)* }
 
         impl RpcRequest {
             /// Its timeout in milliseconds, and its retry policy.
@@ -88,13 +89,13 @@ macro_rules! rpcs {
 
 rpcs! {
     /// The runtime status of a VM.
-    Doing(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again;
+    VmStatus as "Doing"(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again;
     /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.
-    Log(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
+    ConsoleLog as "Log"(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
     /// Counts of rejected requests.
-    Refused -> RejectionCounts, RPC_MS_MAX, Again;
+    RejectedRequests as "Refused" -> RejectionCounts, RPC_MS_MAX, Again;
     /// Blockers for running such a VM now.
-    CanRun(spec: VmSpec) -> Vec<Obstacle>, CHECK_MS_MAX, Again;
+    CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again;
     /// Samples a VM and the link to `to`, for a migration forecast.
     Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again;
     /// Capacity and usage of the node's pools.
@@ -108,31 +109,31 @@ rpcs! {
     /// The progress of a verification.
     Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again;
     /// The results of the node's replica comparisons.
-    Compared -> Vec<(VolumeId, ReplicaComparisonSummary)>, RPC_MS_MAX, Again;
+    ComparisonResults as "Compared" -> Vec<(VolumeId, ReplicaComparisonSummary)>, RPC_MS_MAX, Again;
     /// The node's guests that are stalled, or have unsaved firmware variables or disconnected NICs, with the reasons.
-    Troubles -> GuestProblems, RPC_MS_MAX, Again;
+    VmProblems as "Troubles" -> GuestProblems, RPC_MS_MAX, Again;
     /// Estimates a VM's lockstep overhead with the given secondary.
-    Rehearse(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again;
+    ForecastLockstep as "Rehearse"(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again;
     /// Fails a VM over to its secondary, by killing its process or by a planned handover.
     FailOver(vm: VmId, hard: bool) -> Result<(), RemoteError>, RPC_MS_MAX, Never;
     /// Starts comparing the secondary's copy with the guest.
-    Compare(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    VerifySecondary as "Compare"(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
     /// Whether such a VM could reach the external network.
-    Reach(spec: VmSpec) -> VmNetworkWarnings, RPC_MS_MAX, Again;
+    CheckUplinks as "Reach"(spec: VmSpec) -> VmNetworkWarnings, RPC_MS_MAX, Again;
     /// Sends the cluster's CA key to the given node.
-    GiveKey(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
+    SendCaKey as "GiveKey"(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
     /// Stores the CA key.
-    TakeKey(key: CaKey) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    StoreCaKey as "TakeKey"(key: CaKey) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
     /// Creates the certificate of the HTTPS CA.
-    WebAuthority -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    HttpsCaCertificate as "WebAuthority" -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
     /// Signs a node's HTTPS certificate.
-    SignPort(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    SignHttpsCertificate as "SignPort"(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
     /// The address of the HTTPS API, or why it is closed.
-    Port -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again;
+    HttpsAddress as "Port" -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again;
     /// The latest usage of the host and its guests.
     Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again;
     /// The last hour of usage of a guest, or else of the host.
-    Past(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again;
+    UsageHistory as "Past"(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again;
     /// Snapshots the disks of a running VM.
     Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// Notifies a guest that its volume has grown.
@@ -142,13 +143,13 @@ rpcs! {
     /// Hotplugs a device or, if `false`, unplugs it. Returns the log index of the change.
     Plug(vm: VmId, device: HotpluggableDevice, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Ejects an ISO even if the guest has locked the tray. Returns the log index of the change.
-    Eject(vm: VmId, disc: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    Eject(vm: VmId, iso: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Whether the node has retained memory of this VM and, if so, can reach its owner.
-    Remnant(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
+    RetainedMemory as "Remnant"(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
     /// Injects a fault if it commits. Responds just before it takes effect.
     Inject(order: InjectFaultRpcRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
     /// Checks whether a fault could be injected.
-    CanBreak(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
+    CheckFault as "CanBreak"(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
 }
 
 /// A hotplug operation.

@@ -59,8 +59,8 @@ pub(crate) async fn query_owner<T, Q: RpcMethod<Response = Result<T, RemoteError
 
 /// Fetches a guest's console output from `node`, starting at offset `from`.
 pub(crate) async fn console_log(daemon: &DaemonContext, node: NodeId, vm: VmId, from: u64) -> Option<ConsoleLog> {
-    let body = try_send(daemon, node, ask::Log(vm, from).into_request()).await?;
-    let (start, bytes): <ask::Log as RpcMethod>::Response =
+    let body = try_send(daemon, node, ask::ConsoleLog(vm, from).into_request()).await?;
+    let (start, bytes): <ask::ConsoleLog as RpcMethod>::Response =
         cbor_record::decode(&body, EncodedSizeLimit::Control).ok()?;
     // Reject a response whose end offset overflows.
     start.checked_add(bytes.len() as u64)?;
@@ -72,7 +72,7 @@ pub(crate) async fn check_uplinks(daemon: &DaemonContext, node: NodeId, spec: &V
     if spec.nics.is_empty() || daemon.applied().level < UPLINK_CHECK_SINCE {
         return VmNetworkWarnings::default();
     }
-    query(daemon, node, ask::Reach(spec.clone())).await.unwrap_or_default()
+    query(daemon, node, ask::CheckUplinks(spec.clone())).await.unwrap_or_default()
 }
 
 /// Sends `node` a command concerning a lockstep VM.

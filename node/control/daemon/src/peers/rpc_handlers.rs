@@ -66,7 +66,8 @@ pub(crate) async fn handle_peer_rpc(
     let (user, rpc) =
         read.map_err(|error| RpcErrorReply { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
-    let uses_ca_key = matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_));
+    let uses_ca_key =
+        matches!(rpc, RpcRequest::SendCaKey(_) | RpcRequest::StoreCaKey(_) | RpcRequest::SignHttpsCertificate(_));
     if role != PeerMembershipRole::Member && uses_ca_key {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
     }
@@ -81,14 +82,14 @@ pub(crate) fn handle_rpc(daemon: &DaemonContext, rpc: RpcRequest) -> BoxFuture<'
 
 async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
     let response = match rpc {
-        RpcRequest::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
-        RpcRequest::Log(vm, from) => {
+        RpcRequest::VmStatus(vm) => json::<ask::VmStatus>(&local_vm_status(daemon, vm)),
+        RpcRequest::ConsoleLog(vm, from) => {
             let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
             for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
         }
-        RpcRequest::Refused => {
+        RpcRequest::RejectedRequests => {
             let refused = daemon.endpoint.counters().refusals();
-            json::<ask::Refused>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
+            json::<ask::RejectedRequests>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
         }
         RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
@@ -101,16 +102,18 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
             json::<ask::Verify>(&storage::start_local_verification(daemon, op, volume, repair))
         }
         RpcRequest::Verification(op) => json::<ask::Verification>(&daemon.verifications.find(op)),
-        RpcRequest::Compared => {
-            json::<ask::Compared>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
+        RpcRequest::ComparisonResults => {
+            json::<ask::ComparisonResults>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
         }
-        RpcRequest::Troubles => json::<ask::Troubles>(&local_problems(daemon)),
-        RpcRequest::Rehearse(vm, to) => json::<ask::Rehearse>(&for_peer(handle_forecast(daemon, vm, to).await)),
+        RpcRequest::VmProblems => json::<ask::VmProblems>(&local_problems(daemon)),
+        RpcRequest::ForecastLockstep(vm, to) => {
+            json::<ask::ForecastLockstep>(&for_peer(handle_forecast(daemon, vm, to).await))
+        }
         RpcRequest::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
-        RpcRequest::Reach(spec) => json::<ask::Reach>(&VmNetworkWarnings::check(&spec).await),
-        RpcRequest::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
-        RpcRequest::GiveKey(to) => {
-            json::<ask::GiveKey>(&for_peer(Box::pin(ca_key_replication::send_key(daemon, to)).await))
+        RpcRequest::CheckUplinks(spec) => json::<ask::CheckUplinks>(&VmNetworkWarnings::check(&spec).await),
+        RpcRequest::VerifySecondary(vm) => json::<ask::VerifySecondary>(&for_peer(handle_compare(daemon, vm).await)),
+        RpcRequest::SendCaKey(to) => {
+            json::<ask::SendCaKey>(&for_peer(Box::pin(ca_key_replication::send_key(daemon, to)).await))
         }
         RpcRequest::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
         RpcRequest::Plug(vm, device, add) => {
@@ -126,15 +129,21 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
             json::<ask::Pin>(&for_peer(pinned))
         }
         RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
-        RpcRequest::Remnant(vm) => json::<ask::Remnant>(&Box::pin(retained_memory::local_status(daemon, vm)).await),
+        RpcRequest::RetainedMemory(vm) => {
+            json::<ask::RetainedMemory>(&Box::pin(retained_memory::local_status(daemon, vm)).await)
+        }
         RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
-        RpcRequest::CanBreak(order) => json::<ask::CanBreak>(&chaos::check_injectable(daemon, &order).await),
-        RpcRequest::WebAuthority => json::<ask::WebAuthority>(&for_peer(https_ca::local_certificate(daemon))),
-        RpcRequest::SignPort(request) => json::<ask::SignPort>(&for_peer(https_ca::sign_local(daemon, &request))),
-        RpcRequest::Port => json::<ask::Port>(&daemon.port.lock()),
+        RpcRequest::CheckFault(order) => json::<ask::CheckFault>(&chaos::check_injectable(daemon, &order).await),
+        RpcRequest::HttpsCaCertificate => {
+            json::<ask::HttpsCaCertificate>(&for_peer(https_ca::local_certificate(daemon)))
+        }
+        RpcRequest::SignHttpsCertificate(request) => {
+            json::<ask::SignHttpsCertificate>(&for_peer(https_ca::sign_local(daemon, &request)))
+        }
+        RpcRequest::HttpsAddress => json::<ask::HttpsAddress>(&daemon.port.lock()),
         RpcRequest::Usage => json::<ask::Usage>(&daemon.usage_history.lock().latest()),
-        RpcRequest::Past(vm) => json::<ask::Past>(&daemon.usage_history.lock().series(vm)),
-        RpcRequest::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key_replication::store_key(daemon, &key))),
+        RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.usage_history.lock().series(vm)),
+        RpcRequest::StoreCaKey(key) => json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(daemon, &key))),
     };
     response.map(Bytes::from)
 }

@@ -10,6 +10,7 @@ use pollux_api::{Problem, ProblemCode};
 use pollux_pools::PoolCapacity;
 use pollux_state::{
     ClusterState,
+    frozen_reason_texts::NEARLY_FULL,
     id::{NodeId, PoolId, ReplicaId, VmId},
     volume::{Pool, Volume},
 };
@@ -66,7 +67,7 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
     let (level, when) = match (space.is_full(), vms.is_empty()) {
         (true, false) => ("full", "at the next write that needs space, "),
         (true, true) => ("full", ""),
-        (false, _) => ("nearly full", "once it is full, "),
+        (false, _) => (NEARLY_FULL, "once it is full, "),
     };
     let what = format!("pool {place} is {level} ({free} of {size} free): {when}{effect}");
     let snapshots = within.iter().any(|volume| volume.snapshot.is_some());

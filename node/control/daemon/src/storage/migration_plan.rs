@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{MigrationStorageMode, MigrationVolumePlanView, Obstacle};
+use pollux_api::{Blocker, MigrationStorageMode, MigrationVolumePlanView};
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
@@ -39,7 +39,7 @@ pub(crate) struct StorageMigrationOptions {
 pub(crate) struct StorageMigrationPlan {
     pub(crate) migrations: Vec<VolumeMigratingWithVm>,
     pub(crate) disks: Vec<MigrationVolumePlanView>,
-    pub(crate) blockers: Vec<Obstacle>,
+    pub(crate) blockers: Vec<Blocker>,
 }
 
 /// The effect on one volume.
@@ -152,7 +152,7 @@ impl StorageMigrationPlan {
                      it"
                 ),
             };
-            self.blockers.push(Obstacle::new("storage", reason));
+            self.blockers.push(Blocker::new("storage", reason));
         }
     }
 }
@@ -164,12 +164,12 @@ fn choose_action(
     from: NodeId,
     to: NodeId,
     options: &StorageMigrationOptions,
-) -> Result<VolumeMigrationAction, Obstacle> {
+) -> Result<VolumeMigrationAction, Blocker> {
     let (name, on) =
         (&it.name, |node: NodeId| it.replicas.keys().find(|id| state.node_of_replica(it, **id) == Some(node)));
     let (target, source) = (state.name_of(to).unwrap_or("the target"), state.name_of(from).unwrap_or("the source"));
-    let blocker = |reason: String| Obstacle::new("storage", reason);
-    if options.storage == MigrationStorageMode::FromAfar {
+    let blocker = |reason: String| Blocker::new("storage", reason);
+    if options.storage == MigrationStorageMode::RemoteStorage {
         return Ok(VolumeMigrationAction::Remote);
     }
     let there: Vec<ReplicaId> =
@@ -188,13 +188,13 @@ fn choose_action(
     if let Some(behind) = there.first().map(|id| state.replica_location(it, *id)) {
         return Err(blocker(format!(
             "the replica of volume {name} in {behind} is not in sync yet; wait until it is (`pollux volume show {name}`), or \
-             use it over the network with --from-afar"
+             use it over the network with --remote-storage"
         )));
     }
     if options.storage == MigrationStorageMode::ComputeOnly {
         return Err(blocker(format!(
             "volume {name} has no replica on {target}; remove --compute-only to copy it there first, or use it over the \
-             network with --from-afar"
+             network with --remote-storage"
         )));
     }
     if let Some(moving) = &it.moving {
@@ -206,7 +206,7 @@ fn choose_action(
     let replaced = on(from).copied().unwrap_or(it.authority);
     let like = it.replicas.get(&replaced).and_then(|it| state.pools.get(&it.pool)).map(|pool| pool.name.as_str());
     pool(state, to, options.pool.as_deref(), like).map(|pool| VolumeMigrationAction::Migrate(replaced, pool)).map_err(|reason| {
-        blocker(format!("volume {name} has no replica on {target}, and none can be created there: {reason}; or use it over the network with --from-afar"))
+        blocker(format!("volume {name} has no replica on {target}, and none can be created there: {reason}; or use it over the network with --remote-storage"))
     })
 }
 
@@ -253,7 +253,7 @@ mod tests {
     }
 
     /// From n1 to n3.
-    fn action_for(it: &Volume, options: &StorageMigrationOptions) -> Result<VolumeMigrationAction, Obstacle> {
+    fn action_for(it: &Volume, options: &StorageMigrationOptions) -> Result<VolumeMigrationAction, Blocker> {
         choose_action(&cluster(), it, N1, N3, options)
     }
 
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(action_for(&volume(&[2], &[2]), &auto), Ok(Migrate(ReplicaId(2), fast)), "or else the authority");
         let slow = StorageMigrationOptions { pool: Some("slow".into()), ..auto };
         assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(Migrate(ReplicaId(1), PoolId(4))));
-        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(MigrationStorageMode::FromAfar)), Ok(Remote));
+        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(MigrationStorageMode::RemoteStorage)), Ok(Remote));
     }
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
             let reason = action_for(it, options).expect_err("it is blocked").what;
             assert!(words.iter().all(|word| reason.contains(word)), "{reason} says {words:?}");
         };
-        assert_blocked(&volume(&[1, 3], &[1]), &auto, &["n3:fast is not in sync", "--from-afar"]);
+        assert_blocked(&volume(&[1, 3], &[1]), &auto, &["n3:fast is not in sync", "--remote-storage"]);
         assert_blocked(&volume(&[1], &[1]), &compute_only, &["no replica on n3", "remove --compute-only"]);
         assert_blocked(&volume(&[1, 3], &[1, 3]), &with, &["n1:fast would stay on n1", "--with-storage"]);
         let other = StorageMigrationOptions { pool: Some("huge".into()), ..StorageMigrationOptions::default() };

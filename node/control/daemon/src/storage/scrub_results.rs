@@ -25,7 +25,7 @@ impl DaemonApiService {
             return LatestComparisons::new();
         }
         let nodes = state.hosts().map(|node| node.id).filter(|node| !down.contains(node));
-        let ask = nodes.map(|node| rpc_client::query(&self.0, node, ask::Compared));
+        let ask = nodes.map(|node| rpc_client::query(&self.0, node, ask::ComparisonResults));
         newest(futures::future::join_all(ask).await.into_iter().flatten())
     }
 }

@@ -1,6 +1,6 @@
 //! VM creation. A request is fully validated before anything is created.
 
-use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, SetVmAffinity, SetVmProtectionRequest, VmView};
+use pollux_api::{ApiError, Blocker, CreateVm, Firmware, SetVmAffinity, SetVmProtectionRequest, VmView};
 use pollux_http::Cluster as _;
 use pollux_leader::LeaderContext as _;
 use pollux_state::{
@@ -103,7 +103,7 @@ impl DaemonApiService {
 
     /// Prerequisites that the VM's node lacks now but may gain; the VM waits for them. `None`: it should not start, and
     /// may be meant for a future host. Rejects a VM that could never start there.
-    pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Obstacle>>, ApiError> {
+    pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Blocker>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };
         migration_preflight::missing_prerequisites(&self.0, &spec, new.home).await.map(Some)
     }

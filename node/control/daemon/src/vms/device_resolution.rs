@@ -100,7 +100,7 @@ pub(crate) fn find_nic(vm: &Vm, mac: &str) -> Result<HotpluggableDevice, ApiErro
 
 pub(crate) fn find_iso(state: &ClusterState, vm: &Vm, volume: &str) -> Result<HotpluggableDevice, ApiError> {
     let (name, device) = (&vm.spec.name, vm.spec.device_of(find_volume(state, volume)?.id));
-    device.filter(|device| matches!(device, HotpluggableDevice::Disc(..))).ok_or_else(|| {
+    device.filter(|device| matches!(device, HotpluggableDevice::Iso(..))).ok_or_else(|| {
         let error = ApiError::new(ErrorCode::DeviceNotFound, format!("VM {name} has no ISO {volume}"));
         error.vm(name).volume(volume).todo(format!("list its ISOs with `pollux vm show {name}`"))
     })
@@ -112,7 +112,7 @@ pub(crate) fn iso_to_insert(state: &ClusterState, vm: &Vm, volume: &str) -> Resu
 
 fn in_free_drive(vm: &Vm, iso: VolumeId) -> Result<HotpluggableDevice, ApiError> {
     let free = (0..CDROM_DRIVES).find(|drive| vm.spec.isos().all(|(_, taken)| taken != *drive));
-    free.map(|drive| HotpluggableDevice::Disc(iso, drive)).ok_or_else(|| {
+    free.map(|drive| HotpluggableDevice::Iso(iso, drive)).ok_or_else(|| {
         let name = &vm.spec.name;
         ApiError::new(ErrorCode::LimitExceeded, format!("all {CDROM_DRIVES} CD-ROM drives of VM {name} are in use"))
             .vm(name)

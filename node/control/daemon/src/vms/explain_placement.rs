@@ -1,6 +1,6 @@
 //! Explains a VM's placement and what rules out other nodes (`pollux vm why`), from events and live checks.
 
-use pollux_api::{Obstacle, PlacementCandidateView, Problem, ProblemCode};
+use pollux_api::{Blocker, PlacementCandidateView, Problem, ProblemCode};
 use pollux_state::{
     ClusterState,
     event::ClusterEvent,
@@ -27,13 +27,13 @@ pub(crate) async fn candidates(
     // A running VM's volumes are in use, and matter only where they are migrated to.
     let about: &[_] = if vm.phase.owner().is_some() { &[Together, Memory] } else { &[Together, Memory, Volume] };
     let checks = state.hosts().map(|node| async move {
-        let mut found: Vec<Obstacle> = migration_preflight::phase_blocker(state, vm, node).into_iter().collect();
+        let mut found: Vec<Blocker> = migration_preflight::phase_blocker(state, vm, node).into_iter().collect();
         found.extend(checker.host_blockers(vm, node).await);
         found.extend(migration_preflight::scheduler_blockers(state, down, vm, node, about));
         let (of_vm, of_node): (Vec<_>, Vec<_>) = found.into_iter().partition(|blocker| blocker.about == PHASE);
         (candidate_view(vm, node, of_node), of_vm)
     });
-    let mut checks: Vec<(PlacementCandidateView, Vec<Obstacle>)> = futures::future::join_all(checks).await;
+    let mut checks: Vec<(PlacementCandidateView, Vec<Blocker>)> = futures::future::join_all(checks).await;
     checks.sort_by(|(a, _), (b, _)| a.node.cmp(&b.node));
     // The owner's blocker is that the VM is already there. A stopped VM is started, not migrated.
     let stopped = matches!(vm.phase, VmOwnershipPhase::Stopped { .. });
@@ -42,7 +42,7 @@ pub(crate) async fn candidates(
     (checks.into_iter().map(|(candidate, _)| candidate).collect(), held)
 }
 
-fn candidate_view(vm: &Vm, node: &Node, obstacles: Vec<Obstacle>) -> PlacementCandidateView {
+fn candidate_view(vm: &Vm, node: &Node, obstacles: Vec<Blocker>) -> PlacementCandidateView {
     let here = vm.phase.owner().is_some_and(|owner| owner.node == node.id);
     PlacementCandidateView {
         node: node.name.clone(),

@@ -176,7 +176,7 @@ async fn release_device(
     let vms = daemon.vms().ok_or_else(starting_error)?;
     vms.unplug(id, vm.spec.clone(), device.clone(), action == HotplugAction::ForceEject).await.map_err(|reason| {
         let name = &vm.spec.name;
-        let todo = if matches!((&device, action), (HotpluggableDevice::Disc(..), HotplugAction::Remove)) {
+        let todo = if matches!((&device, action), (HotpluggableDevice::Iso(..), HotplugAction::Remove)) {
             format!("unmount it in the guest, or eject it anyway: `pollux vm eject {name} --force`")
         } else {
             format!("try again when the guest is ready, or stop VM {name} first")

@@ -3,9 +3,7 @@
 //! Some checks use the cluster state. Those that depend on the target host query its daemon.
 
 use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
-use pollux_api::{
-    ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, MigrationDryRunTargetView, MigrationForecastView, Obstacle,
-};
+use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, Blocker, ErrorCode, MigrationDryRunTargetView, MigrationForecastView};
 use pollux_leader::NodeHealthMap;
 use pollux_raft::{LivenessVerdict, RaftLogHealth};
 use pollux_state::{
@@ -76,8 +74,8 @@ impl MigrationPreflightChecker<'_> {
     }
 
     /// All current blockers for migrating `vm` to `to`.
-    async fn migration_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
-        let mut found: Vec<Obstacle> = phase_blocker(self.state, vm, to).into_iter().collect();
+    async fn migration_blockers(self, vm: &Vm, to: &Node) -> Vec<Blocker> {
+        let mut found: Vec<Blocker> = phase_blocker(self.state, vm, to).into_iter().collect();
         let host_blockers = self.host_blockers(vm, to).await;
         // A VM that stays stopped needs no memory now, and its secondary has it already.
         let needs_none = vm.phase.owner().is_none() || self.state.swaps_roles(vm, to.id);
@@ -86,7 +84,7 @@ impl MigrationPreflightChecker<'_> {
     }
 
     /// Blockers on either host for running `vm` on `to`.
-    pub(crate) async fn host_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+    pub(crate) async fn host_blockers(self, vm: &Vm, to: &Node) -> Vec<Blocker> {
         let Self { daemon, state, health } = self;
         let mut found = Vec::new();
         let peer_blocker = target_blocker(to, health);
@@ -99,13 +97,13 @@ impl MigrationPreflightChecker<'_> {
         if let Some(from) = owner.filter(|from| from.id != to.id) {
             found.extend(source_blocker(from, health));
             let live = live_blockers(&vm.spec, from, to).into_iter();
-            found.extend(live.map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)));
+            found.extend(live.map(|blocker| Blocker::new(blocker.kind.into(), blocker.message)));
         }
         // The VM already fits on its owner's host.
         if !unresponsive && owner.is_none_or(|from| from.id != to.id) {
             match rpc_client::query(daemon, to.id, ask::CanRun(vm.spec.clone())).await {
                 Some(there) => found.extend(there),
-                None => found.push(Obstacle::new("peer", format!("the daemon of {} does not respond", to.name))),
+                None => found.push(Blocker::new("peer", format!("the daemon of {} does not respond", to.name))),
             }
             if let Some(from) = owner {
                 found.extend(uplink_blockers(daemon, &vm.spec, from, to).await);
@@ -137,7 +135,7 @@ impl MigrationPreflightChecker<'_> {
         };
         if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
             let what = "it leaves lockstep for this migration, and is unprotected until it has a new secondary";
-            view.notes.push(Obstacle::new("protection", what));
+            view.notes.push(Blocker::new("protection", what));
         }
         let (Some(options), VmOwnershipPhase::Running { owner }) = (options, &vm.phase) else { return view };
         if !view.fits {
@@ -154,14 +152,14 @@ impl MigrationPreflightChecker<'_> {
                  guest keeps running meanwhile",
                 held_back_ms.div_ceil(1000)
             );
-            view.notes.push(Obstacle::new("network", what));
+            view.notes.push(Blocker::new("network", what));
         }
         let mut options = *options;
         if self.state.stays_protected(vm, to.id) {
             let blackout_ms_max = options.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
             options = MigrationOptions { blackout_ms_max, throttle: true, warm: false, ..options };
             let what = "it stays protected; it is throttled if necessary, and paused as briefly as lockstep allows, regardless of the options";
-            view.notes.push(Obstacle::new("lockstep", what.to_owned()));
+            view.notes.push(Blocker::new("lockstep", what.to_owned()));
         }
         match rpc_client::query_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
@@ -214,7 +212,7 @@ pub(crate) async fn missing_prerequisites(
     daemon: &DaemonContext,
     spec: &VmSpec,
     on: NodeId,
-) -> Result<Vec<Obstacle>, ApiError> {
+) -> Result<Vec<Blocker>, ApiError> {
     let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
     reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS])?;
     Ok(found)
@@ -231,10 +229,10 @@ fn reject_if_blocked(
     daemon: &DaemonContext,
     spec: &VmSpec,
     on: NodeId,
-    found: &[Obstacle],
+    found: &[Blocker],
     count: &[&Remedies],
 ) -> Result<(), ApiError> {
-    let todo = |blocker: &Obstacle| {
+    let todo = |blocker: &Blocker| {
         count.iter().copied().flatten().find(|(about, _)| *about == blocker.about).map(|(_, todo)| *todo)
     };
     let fatal: Vec<(&str, &str)> =
@@ -250,9 +248,9 @@ fn reject_if_blocked(
 
 /// The affinity rules that migrating `vm` to `to` would violate. Allocated but unused memory does not block a manual
 /// migration. Nor does a keep-together rule, because one of the VMs has to go first.
-fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Obstacle> {
-    use PlacementBlockerKind::{Apart, Drain, Label, Wish, Witness};
-    scheduler_blockers(state, &DownNodes::new(), vm, to, &[Witness, Drain, Wish, Label, Apart])
+fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Blocker> {
+    use PlacementBlockerKind::{Affinity, Apart, Drain, Label, Witness};
+    scheduler_blockers(state, &DownNodes::new(), vm, to, &[Witness, Drain, Affinity, Label, Apart])
 }
 
 /// The scheduler's blockers of the kinds `about` for `vm` on `to`, given the unresponsive nodes in `down`.
@@ -262,25 +260,25 @@ pub(crate) fn scheduler_blockers(
     vm: &Vm,
     to: &Node,
     about: &[PlacementBlockerKind],
-) -> Vec<Obstacle> {
+) -> Vec<Blocker> {
     let applies = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
     let blockers = VmScheduler::new(state, down.clone()).blockers(vm.into(), to);
-    blockers.into_iter().filter(applies).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
+    blockers.into_iter().filter(applies).map(|blocker| Blocker::new(blocker.kind.into(), blocker.message)).collect()
 }
 
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
 /// `from`. A guest that is connected on neither is so by intent.
-async fn uplink_blockers(daemon: &DaemonContext, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
+async fn uplink_blockers(daemon: &DaemonContext, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Blocker> {
     let there = rpc_client::check_uplinks(daemon, to.id, spec).await.cut_off;
     if there.is_empty() {
         return Vec::new();
     }
     let here = rpc_client::check_uplinks(daemon, from.id, spec).await.cut_off;
     let lost = there.into_iter().filter(|(bridge, _)| !here.contains_key(bridge));
-    lost.map(|(_, reason)| Obstacle::new("network", reason)).collect()
+    lost.map(|(_, reason)| Blocker::new("network", reason)).collect()
 }
 
-pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
+pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Blocker> {
     let what = match (&vm.display_phase(), state.queued_migration(vm.id)) {
         (_, Some(waiting)) => format!("operation {waiting} is waiting to migrate it"),
         (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredVmState::Running => "it is starting".into(),
@@ -296,23 +294,23 @@ pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<
         (VmOwnershipPhase::Running { .. }, None) if vm.desired != DesiredVmState::Running => "it is stopping".into(),
         (VmOwnershipPhase::Running { .. }, None) => return None,
     };
-    Some(Obstacle::new("phase", what))
+    Some(Blocker::new("phase", what))
 }
 
-fn target_blocker(to: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
+fn target_blocker(to: &Node, health: &NodeHealthMap) -> Option<Blocker> {
     if to.incarnation.0 == 0 {
-        return Some(Obstacle::new("peer", format!("the daemon of {} has never been started", to.name)));
+        return Some(Blocker::new("peer", format!("the daemon of {} has never been started", to.name)));
     }
     let health = health.as_ref()?.get(&to.id)?;
     if let RaftLogHealth::Failed { why: reason } = &health.log {
-        return Some(Obstacle::new("peer", format!("{} cannot write its log: {reason}", to.name)));
+        return Some(Blocker::new("peer", format!("{} cannot write its log: {reason}", to.name)));
     }
     (health.verdict == LivenessVerdict::Down)
-        .then(|| Obstacle::new("peer", format!("{} is down: no heartbeat for {} s", to.name, health.silent_ms / 1000)))
+        .then(|| Blocker::new("peer", format!("{} is down: no heartbeat for {} s", to.name, health.silent_ms / 1000)))
 }
 
 /// A blocker on the source, which must learn of the migration and commit its own steps.
-fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
+fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Blocker> {
     let health = health.as_ref()?.get(&from.id)?;
     let reason = match (&health.log, health.verdict) {
         (RaftLogHealth::Failed { .. }, _) => "cannot write its log".to_owned(),
@@ -321,7 +319,7 @@ fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
             return None;
         }
     };
-    Some(Obstacle::new("source", format!("{}, which runs the VM, {reason}", from.name)))
+    Some(Blocker::new("source", format!("{}, which runs the VM, {reason}", from.name)))
 }
 
 fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> MigrationForecastView {

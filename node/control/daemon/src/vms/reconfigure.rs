@@ -1,7 +1,7 @@
 //! API handlers that modify existing VMs and volumes.
 
 use pollux_api::{
-    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView,
+    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectIso, ErrorCode, Firmware, InsertIso, NodeView,
     PlanDevices, PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
@@ -75,7 +75,7 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn insert_disc(&self, name: &str, request: InsertDisc) -> Result<VmView, ApiError> {
+    async fn insert_iso(&self, name: &str, request: InsertIso) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         self.change_device(vm, device_resolution::iso_to_insert(&state, vm, &request.volume)?, HotplugAction::Add)
@@ -83,7 +83,7 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn eject_disc(&self, name: &str, request: EjectDisc) -> Result<VmView, ApiError> {
+    async fn eject_iso(&self, name: &str, request: EjectIso) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let action = if request.force { HotplugAction::ForceEject } else { HotplugAction::Remove };

@@ -40,6 +40,6 @@ pub(crate) async fn sweep(daemon: &DaemonContext) {
 /// `None` without retained memory of `vm`; otherwise whether its owner responds to this node.
 pub(crate) async fn local_status(daemon: &DaemonContext, vm: VmId) -> Option<bool> {
     let owner = daemon.applied().vms.get(&vm)?.phase.owner().filter(|_| daemon.host.has_retained_memory(vm))?;
-    let response = timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::Refused)).await;
+    let response = timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::RejectedRequests)).await;
     Some(matches!(response, Ok(Some(_))))
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, ErrorCode, LockstepForecast, LockstepPreflight, Obstacle, SecondaryCandidateView};
+use pollux_api::{ApiError, Blocker, ErrorCode, LockstepForecast, LockstepPreflight, SecondaryCandidateView};
 use pollux_replication::{lockstep_forecast::EpochForecast, micros};
 use pollux_state::{
     ClusterState, VmCommand,
@@ -25,14 +25,14 @@ use crate::{
 const UNPAIR_TIMEOUT_MS: u64 = 2_000;
 
 /// Everything that prevents `on` from being the secondary of `vm`.
-pub(crate) async fn secondary_blockers(checker: MigrationPreflightChecker<'_>, vm: &Vm, on: &Node) -> Vec<Obstacle> {
+pub(crate) async fn secondary_blockers(checker: MigrationPreflightChecker<'_>, vm: &Vm, on: &Node) -> Vec<Blocker> {
     if vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == on.id) {
         // It already holds one.
         return Vec::new();
     }
     let mut found = checker.host_blockers(vm, on).await;
     if let Some(volume) = checker.state.unsynced_volume_on(&vm.spec, on.id) {
-        found.push(Obstacle::new("volume", format!("{} has no in-sync replica of volume {}", on.name, volume.name)));
+        found.push(Blocker::new("volume", format!("{} has no in-sync replica of volume {}", on.name, volume.name)));
     }
     found
 }
@@ -93,8 +93,8 @@ impl DaemonApiService {
         let (state, health) = (self.state().await, self.health().await);
         let vm = find_vm(&state, name)?;
         let refused = state.check_lockstep(&vm.spec).err();
-        let obstacles: Vec<Obstacle> =
-            refused.map(|refusal| Obstacle::new("cluster", refusal.to_string())).into_iter().collect();
+        let obstacles: Vec<Blocker> =
+            refused.map(|refusal| Blocker::new("cluster", refusal.to_string())).into_iter().collect();
         let (candidates, checker) = (placement::secondary_candidates(&state, vm), self.checker(&state, &health));
         let checks = candidates.iter().map(|node| self::secondary_blockers(checker, vm, node));
         let found = futures::future::join_all(checks).await;
@@ -115,7 +115,7 @@ impl DaemonApiService {
             // depends on.
             _ if vm.pair.is_some() => (None, Some(already_paired_note(&state, vm))),
             (Some(owner), Some(node)) => {
-                let response = rpc_client::query_owner(&self.0, owner, ask::Rehearse(vm.id, node.id)).await;
+                let response = rpc_client::query_owner(&self.0, owner, ask::ForecastLockstep(vm.id, node.id)).await;
                 response
                     .map_or_else(|error| (None, Some(error.to_string())), |epochs| (Some(forecast(node, epochs)), None))
             }

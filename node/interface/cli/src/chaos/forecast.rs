@@ -1,6 +1,7 @@
 //! Fault injection forecasts: the impact on each VM, and what blocks the fault.
 
 use pollux_api::{ApiError, ErrorCode, FaultForecast, Problem, ProblemCode, VmFate, VmForecast};
+use pollux_state::frozen_reason_texts::is_vm_outage;
 
 use super::fault_name;
 use crate::exit::CliError;
@@ -26,11 +27,10 @@ fn vm_impact(forecast: &VmForecast) -> String {
 /// The problems that waiting cannot resolve: VMs that would be down.
 pub(super) fn losses(forecast: &FaultForecast) -> impl Iterator<Item = &Problem> {
     let down = forecast.vms.iter().filter(|vm| vm.fate == VmFate::Down);
-    let messages: Vec<String> = down.map(VmForecast::outage_message).collect();
     // Daemons before 0.4.0 send no code.
     forecast.problems.iter().filter(move |problem| {
         problem.code == ProblemCode::FaultStopsVm
-            || (problem.code == ProblemCode::Unknown && messages.iter().any(|what| problem.what.starts_with(what)))
+            || (problem.code == ProblemCode::Unknown && down.clone().any(|it| is_vm_outage(&problem.what, &it.vm)))
     })
 }
 

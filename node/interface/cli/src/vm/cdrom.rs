@@ -4,8 +4,8 @@ use std::path::Path;
 
 use clap::Args;
 use pollux_api::{
-    ApiError, DeleteVolume, EjectDisc, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
-    InsertDisc, PlanDevices, VmView, VolumeView, iso_volume_name,
+    ApiError, DeleteVolume, EjectIso, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
+    InsertIso, PlanDevices, VmView, VolumeView, iso_volume_name,
 };
 use pollux_http::client::ApiClient;
 use pollux_state::limits::{CDROM_DRIVES, REPLICAS_MAX};
@@ -36,7 +36,7 @@ pub(crate) struct InsertIsoArgs {
     name: String,
     /// ISO image on this node, or an ISO volume that no VM uses.
     #[arg(value_name = "FILE|VOLUME")]
-    disc: String,
+    iso: String,
     /// Pool for a replica of the file's volume; up to three [default: those of the VM's first disk].
     #[arg(long = "pool", value_name = "NODE:POOL")]
     pools: Vec<String>,
@@ -52,7 +52,7 @@ pub(crate) struct EjectArgs {
     name: String,
     /// Volume of the ISO [default: all ISOs].
     #[arg(value_name = "VOLUME")]
-    disc: Option<String>,
+    iso: Option<String>,
     /// Eject even if the guest has locked the tray.
     #[arg(long)]
     force: bool,
@@ -66,19 +66,19 @@ pub(crate) struct EjectArgs {
 
 /// Resolves an ISO argument to a volume name or an absolute path. An existing file wins, and volume names contain no
 /// dot or slash.
-pub(super) fn iso_source(disc: &str) -> Result<String, CliError> {
-    let path = Path::new(disc);
-    if path.is_file() || disc.contains(['.', '/']) { absolute(path) } else { Ok(disc.to_owned()) }
+pub(super) fn iso_source(iso: &str) -> Result<String, CliError> {
+    let path = Path::new(iso);
+    if path.is_file() || iso.contains(['.', '/']) { absolute(path) } else { Ok(iso.to_owned()) }
 }
 
 pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<(), CliError> {
-    let InsertIsoArgs { name, disc, pools, dry_run } = verb;
+    let InsertIsoArgs { name, iso, pools, dry_run } = verb;
     let client = &context.client;
-    let (vm, disc) = (suggest::find_vm(client, &name).await?, iso_source(&disc)?);
-    let is_file = disc.starts_with('/');
+    let (vm, iso) = (suggest::find_vm(client, &name).await?, iso_source(&iso)?);
+    let is_file = iso.starts_with('/');
     let volumes = if is_file { client.volumes().await? } else { Vec::new() };
     let is_taken = |name: &str| volumes.iter().any(|volume| volume.name == name);
-    let volume = if is_file { iso_volume_name(&disc, is_taken) } else { disc.clone() };
+    let volume = if is_file { iso_volume_name(&iso, is_taken) } else { iso.clone() };
     let (insert, insert_new) = if is_file { (None, Some(volume.clone())) } else { (Some(volume.clone()), None) };
     let planned = PlanDevices { insert, insert_new, ..PlanDevices::default() };
     if dry_run {
@@ -91,9 +91,9 @@ pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<
             Err(error) if is_unsupported(&error) => check_free_drive(&vm)?,
             Err(error) => return Err(error.into()),
         }
-        import(client, &name, &volume, disc, iso_pools(client, &vm, &volumes, &pools).await?).await?;
+        import(client, &name, &volume, iso, iso_pools(client, &vm, &volumes, &pools).await?).await?;
     }
-    match client.insert_disc(&name, &InsertDisc { volume: volume.clone() }).await {
+    match client.insert_iso(&name, &InsertIso { volume: volume.clone() }).await {
         Ok(vm) => show(context.format, &vm, |_| format!("inserted ISO {volume} into VM {name}\n")),
         Err(error) => {
             if is_file {
@@ -147,17 +147,17 @@ async fn import(client: &ApiClient, vm: &str, volume: &str, path: String, pools:
 }
 
 pub(super) async fn eject(context: &CliContext, verb: EjectArgs) -> Result<(), CliError> {
-    let EjectArgs { name, disc, force, delete, dry_run } = verb;
+    let EjectArgs { name, iso, force, delete, dry_run } = verb;
     let client = &context.client;
     let mut vm = suggest::find_vm(client, &name).await?;
-    let all = || vm.discs.iter().map(|disc| disc.volume.clone()).collect();
-    let isos: Vec<String> = disc.map_or_else(all, |disc| vec![disc]);
+    let all = || vm.discs.iter().map(|iso| iso.volume.clone()).collect();
+    let isos: Vec<String> = iso.map_or_else(all, |iso| vec![iso]);
     if dry_run {
         return preview_devices(context, &name, PlanDevices { eject: isos, ..PlanDevices::default() }).await;
     }
     let mut message = if isos.is_empty() { format!("VM {name} has no ISO\n") } else { String::new() };
     for volume in isos {
-        vm = client.eject_disc(&name, &EjectDisc { volume: volume.clone(), force }).await?;
+        vm = client.eject_iso(&name, &EjectIso { volume: volume.clone(), force }).await?;
         let outcome = if delete {
             let generation = client.volume(&volume).await?.generation;
             client.delete_volume(&volume, &DeleteVolume { generation }).await?;

@@ -59,16 +59,16 @@ pub(crate) struct MigrateArgs {
     #[arg(long, conflicts_with_all = ["max_blackout", "allow_throttle"])]
     warm: bool,
     /// Leave no replica of its volumes on the source; refused if one would stay.
-    #[arg(long, conflicts_with_all = ["compute_only", "from_afar"])]
+    #[arg(long, conflicts_with_all = ["compute_only", "remote_storage"])]
     with_storage: bool,
     /// Copy no volumes; refused unless all of them are in sync at the target.
-    #[arg(long, conflicts_with = "from_afar")]
+    #[arg(long, conflicts_with = "remote_storage")]
     compute_only: bool,
     /// Copy no volumes; the VM uses those without a replica at the target over the network.
-    #[arg(long)]
-    from_afar: bool,
+    #[arg(long, alias = "from-afar")]
+    remote_storage: bool,
     /// Pool at the target for the copied volumes [default: the pool with the same name as on the source, or the only one].
-    #[arg(long, value_name = "POOL", conflicts_with_all = ["compute_only", "from_afar"])]
+    #[arg(long, value_name = "POOL", conflicts_with_all = ["compute_only", "remote_storage"])]
     pool: Option<String>,
     /// Only show the blockers and the expected cost.
     #[arg(long, conflicts_with = "detach")]
@@ -80,10 +80,10 @@ pub(crate) struct MigrateArgs {
 
 impl MigrateArgs {
     fn storage(&self) -> MigrationStorageMode {
-        match (self.with_storage, self.compute_only, self.from_afar) {
+        match (self.with_storage, self.compute_only, self.remote_storage) {
             (true, ..) => MigrationStorageMode::With,
             (_, true, _) => MigrationStorageMode::ComputeOnly,
-            (.., true) => MigrationStorageMode::FromAfar,
+            (.., true) => MigrationStorageMode::RemoteStorage,
             (false, false, false) => MigrationStorageMode::Auto,
         }
     }
@@ -297,7 +297,7 @@ mod tests {
         let target = |node: &str, reasons: &[&str]| MigrationDryRunTargetView {
             node: node.into(),
             fits: reasons.is_empty(),
-            obstacles: reasons.iter().map(|what| pollux_api::Obstacle::new("memory", *what)).collect(),
+            obstacles: reasons.iter().map(|what| pollux_api::Blocker::new("memory", *what)).collect(),
             notes: Vec::new(),
             forecast: None,
             no_forecast: None,

@@ -24,7 +24,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm protect web lockstep                      # a secondary takes over
   pollux vm protect web lockstep --dry-run            # where, and at what cost
   pollux vm protect web lockstep --max-latency 20ms   # limit the output delay
-  pollux vm protect web lockstep --second-node n3     # move the copy to n3
+  pollux vm protect web lockstep --secondary n3       # move the copy to n3
   pollux vm protect web restart                       # it boots on another node
   pollux vm protect web restart --add-replicas        # adds a second replica
   pollux vm protect web none                          # manual recovery only
@@ -75,11 +75,11 @@ pub(crate) struct ProtectArgs {
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     max_held_back: Option<u8>,
     /// Preferred secondary. If the VM has another that is in sync, that one stays until the new one is ready.
-    #[arg(long, value_name = "NODE")]
-    second_node: Option<String>,
+    #[arg(long, alias = "second-node", value_name = "NODE")]
+    secondary: Option<String>,
     /// Validate the change, but change nothing. For lockstep, show the possible secondaries and the expected cost; the
     /// measurement pauses the guest once, for a few milliseconds.
-    #[arg(long, conflicts_with_all = ["detach", "max_latency", "max_held_back", "second_node"])]
+    #[arg(long, conflicts_with_all = ["detach", "max_latency", "max_held_back", "secondary"])]
     dry_run: bool,
     /// First add a replica to each volume that is on one node only, in the pool with the most free space on another node.
     #[arg(long, conflicts_with = "dry_run")]
@@ -97,13 +97,15 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
     if verb.dry_run {
         return preflight(context, &verb).await;
     }
-    let ProtectArgs { max_latency: max_latency_ms, max_held_back: max_held_back_percent, second_node, .. } = verb;
+    let ProtectArgs {
+        max_latency: max_latency_ms, max_held_back: max_held_back_percent, secondary: second_node, ..
+    } = verb;
     let request =
         SetVmProtectionRequest { protection: verb.kind.into(), max_latency_ms, max_held_back_percent, second_node };
     if verb.kind != ProtectionKind::Lockstep
         && request != (SetVmProtectionRequest { protection: request.protection, ..SetVmProtectionRequest::default() })
     {
-        return Err(CliError::usage("--max-latency, --max-held-back and --second-node only apply to lockstep"));
+        return Err(CliError::usage("--max-latency, --max-held-back and --secondary only apply to lockstep"));
     }
     if verb.add_replicas && verb.kind != ProtectionKind::None {
         add_replicas::add_missing(client, &verb.name).await?;
@@ -151,7 +153,7 @@ fn preflight_text(view: &LockstepPreflight) -> String {
         text.push_str(&format!("{}\n\n", blocker.what));
     }
     let rows = view.nodes.iter().flat_map(|on| blocker_rows([on.node.as_str(), yes_no(on.fits), ""], &on.obstacles));
-    text.push_str(&table(["SECOND NODE", "FITS", "WHY NOT"], &[], rows));
+    text.push_str(&table(["SECONDARY", "FITS", "WHY NOT"], &[], rows));
     if let Some(why) = &view.no_forecast {
         text.push_str(&format!("\nthere is no forecast of the cost: {why}\n"));
     }
@@ -173,7 +175,7 @@ fn preflight_text(view: &LockstepPreflight) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::{LockstepForecast, Obstacle, SecondaryCandidateView};
+    use pollux_api::{Blocker, LockstepForecast, SecondaryCandidateView};
 
     use super::*;
 
@@ -192,7 +194,7 @@ mod tests {
         let candidate = |node: &str, why: &[&str]| SecondaryCandidateView {
             node: node.into(),
             fits: why.is_empty(),
-            obstacles: why.iter().map(|why| Obstacle::new("memory", *why)).collect(),
+            obstacles: why.iter().map(|why| Blocker::new("memory", *why)).collect(),
         };
         let view = LockstepPreflight {
             vm: "web".into(),

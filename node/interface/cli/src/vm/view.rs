@@ -1,7 +1,7 @@
 //! VMs as tables.
 
 use pollux_api::{
-    Desired, GuestWatchdogAction, Obstacle, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
+    Blocker, Desired, GuestWatchdogAction, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
 };
 use pollux_display::vm::{WINDOWS, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
 pub(crate) use pollux_display::vm::{
@@ -156,7 +156,7 @@ pub(super) fn yes_no(value: bool) -> &'static str {
 }
 
 /// The table rows for a node, with one blocker each in the last column. Only the first row has the other `cells`.
-pub(super) fn blocker_rows<const N: usize>(cells: [&str; N], blockers: &[Obstacle]) -> Vec<[String; N]> {
+pub(super) fn blocker_rows<const N: usize>(cells: [&str; N], blockers: &[Blocker]) -> Vec<[String; N]> {
     let mut rows = vec![cells.map(str::to_owned)];
     rows.resize(blockers.len().max(1), [" "; N].map(str::to_owned));
     rows.iter_mut().zip(blockers).for_each(|(row, blocker)| row[N - 1].clone_from(&blocker.what));

@@ -74,12 +74,12 @@ fn migration_text(operation: &OperationView, now: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_api::{Obstacle, VmView};
+    use pollux_api::{Blocker, VmView};
 
     const NOW: u64 = 1_700_000_090_000;
 
     fn place(node: &str, here: bool, reasons: &[&str]) -> PlacementCandidateView {
-        let obstacles: Vec<Obstacle> = reasons.iter().map(|what| Obstacle::new("x", *what)).collect();
+        let obstacles: Vec<Blocker> = reasons.iter().map(|what| Blocker::new("x", *what)).collect();
         PlacementCandidateView { node: node.into(), here, home: here, fits: obstacles.is_empty(), obstacles }
     }
 

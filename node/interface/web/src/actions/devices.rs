@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{DiscView, DiskView, NicView, VmView, VolumeHealth};
+use pollux_api::{DiskView, IsoView, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
 use crate::{
@@ -45,7 +45,7 @@ pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAct
     (vm.discs.len() < DRIVES).then_some(action)
 }
 
-pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &DiscView) -> WebUiAction {
+pub(crate) fn eject(VmView { name, .. }: &VmView, IsoView { volume, .. }: &IsoView) -> WebUiAction {
     let (request, command) = (format!("POST /v1/vms/{name}/eject"), format!("vm eject {name} {volume}"));
     WebUiAction::new("Eject", format!("Eject {volume}"), request, command)
         .about("Its volume is kept, for use by another VM.")

@@ -30,7 +30,7 @@ impl SimQemu {
         let Some((pair, reader)) = traces.iter().next_back() else { return };
         let mut written = PageSet::empty(self.memory.pages());
         self.distribute_dirty();
-        if self.recorder.control != Some(ClusterSimNegativeControl::StaleRemnant) {
+        if self.recorder.control != Some(ClusterSimNegativeControl::StaleRetainedMemory) {
             reader.unconfirmed(&mut written);
         }
         self.retain_memory(Some((pair, written)));

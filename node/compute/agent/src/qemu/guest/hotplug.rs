@@ -49,7 +49,7 @@ impl QemuGuest {
                 };
                 self.plug_volume(generation, AttachedDisk::data(*volume), Some(slot), plug).await
             }
-            HotpluggableDevice::Disc(volume, drive) => {
+            HotpluggableDevice::Iso(volume, drive) => {
                 let insert = |socket| self.machine.insert_iso(CdromNbdSocket { drive: *drive, socket });
                 self.plug_volume(generation, AttachedDisk::iso(*volume, *drive), None, insert).await
             }
@@ -108,7 +108,7 @@ impl QemuGuest {
     /// Hot-unplugs a device. Does nothing if it is not attached.
     pub(super) async fn hot_unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> GuestResult<()> {
         match device {
-            HotpluggableDevice::Disc(volume, drive) => {
+            HotpluggableDevice::Iso(volume, drive) => {
                 self.eject(*drive, force).await?;
                 self.drives.mark_unplugged(*volume);
                 self.wait_next_epoch_acked().await?;

@@ -158,15 +158,16 @@ pub(super) fn record_command(command: &Command, name: &str, contract: &mut ApiCo
     }
     for arg in command.get_arguments().filter(|arg| !arg.is_positional()) {
         let long = arg.get_long().expect("every flag has a long form");
-        let subject = format!("{name} --{long}");
-        contract.add(&subject, if arg.get_action().takes_values() { value_name(arg) } else { "a switch".to_owned() });
-        for short in arg.get_short().into_iter().chain(arg.get_all_short_aliases().into_iter().flatten()) {
-            contract.add(&subject, format_args!("also -{short}"));
+        // An alias is promised like a flag of its own, so that a renamed flag keeps its promises.
+        for long in arg.get_all_aliases().into_iter().flatten().chain([long]) {
+            let subject = format!("{name} --{long}");
+            let value = if arg.get_action().takes_values() { value_name(arg) } else { "a switch".to_owned() };
+            contract.add(&subject, value);
+            for short in arg.get_short().into_iter().chain(arg.get_all_short_aliases().into_iter().flatten()) {
+                contract.add(&subject, format_args!("also -{short}"));
+            }
+            record_argument(arg, &subject, contract);
         }
-        for alias in arg.get_all_aliases().into_iter().flatten() {
-            contract.add(&subject, format_args!("also --{alias}"));
-        }
-        record_argument(arg, &subject, contract);
     }
     for verb in command.get_subcommands() {
         let words = if name == "pollux" { verb.get_name().to_owned() } else { format!("{name} {}", verb.get_name()) };
