@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Args;
 use pollux_api::{ApiError, ApplyVm, ErrorCode, PlanDevices, SetVm, VmPlan, VmView};
+use serde_json::Value;
 
 use crate::{CliContext, exit::CliError, output::show};
 
@@ -71,7 +72,8 @@ pub(crate) fn describe(name: &str, plan: &VmPlan) -> String {
         None => format!("VM {name} would be created on {node}:\n"),
     };
     for change in &plan.changes {
-        let [from, to] = [&change.from, &change.to].map(|value| value.as_deref().unwrap_or("(default)"));
+        let [from, to] =
+            [&change.from, &change.to].map(|value| value.as_deref().map_or_else(|| "(default)".into(), setting_text));
         let from = if plan.revision.is_some() { format!("{from} -> ") } else { String::new() };
         let _ = writeln!(text, "  {}: {from}{to}", change.setting);
     }
@@ -85,4 +87,32 @@ pub(crate) fn describe(name: &str, plan: &VmPlan) -> String {
         text += "Some settings would take effect only at its next start.\n";
     }
     text + "Dry run: nothing was changed.\n"
+}
+
+/// A setting's JSON value in the notation of the command line.
+fn setting_text(json: &str) -> String {
+    fn text(value: &Value) -> String {
+        let joined = match value {
+            Value::String(text) => text.clone(),
+            Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(" "),
+            Value::Object(fields) => {
+                fields.iter().map(|(name, value)| format!("{name}={}", text(value))).collect::<Vec<_>>().join(",")
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
+        };
+        if joined.is_empty() { "(none)".to_owned() } else { joined }
+    }
+    serde_json::from_str(json).map_or_else(|_| json.to_owned(), |value| text(&value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_shown_without_json_syntax() {
+        let nics = r#"[{"bridge":"br0","vlan":20},{"bridge":"br1"}]"#;
+        assert_eq!(setting_text(nics), "bridge=br0,vlan=20 bridge=br1");
+        assert_eq!(["[]", r#""uefi""#, "2"].map(setting_text), ["(none)", "uefi", "2"]);
+    }
 }
