@@ -36,7 +36,9 @@ pub fn line(round: &FaultRoundRecord, limits: &OutageLimits) -> String {
 
 /// The victims, as far as the fault does not name them itself, and their VMs.
 fn victims(round: &FaultRoundRecord) -> String {
-    let nodes = round.victims.iter().filter(|node| !round.fault.contains(node.as_str())).cloned();
+    let is_named =
+        |node: &str| round.fault.split(|it: char| !it.is_alphanumeric() && it != '-').any(|word| word == node);
+    let nodes = round.victims.iter().filter(|node| !is_named(node)).cloned();
     let leads = round.leader.as_ref().is_some_and(|leader| round.victims.contains(leader));
     let leads = (leads && !round.fault.contains("leader")).then(|| "leader".to_owned());
     let runs: Vec<&str> = round.effects.iter().filter(|effect| effect.hit).map(|effect| effect.vm.as_str()).collect();
