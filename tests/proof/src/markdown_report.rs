@@ -115,7 +115,7 @@ fn runs(text: &mut String, totals: &EvidenceTotals<'_>) {
     }
     row!(
         text,
-        "\nA run is a seed, which decides everything, or a lab. The last columns count slices: many runs of a simulation, or one lab."
+        "\nA run is one simulation seed or one lab. The last columns count slices: many runs of a simulation, or one lab."
     );
     let machines: Vec<String> = totals.machines.iter().map(machine).collect();
     row!(text, "Machines: {}.", machines.join("; "));

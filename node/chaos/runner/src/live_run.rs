@@ -8,11 +8,11 @@
 //!                                                stop: the active fault ends with the run
 //! ```
 //!
-//! - `endpoints` connects to the daemons, and `snapshot` is the state that they report.
-//! - `vm_outage_monitor` probes the VMs. `canaries` are VMs that the run creates, each with an `observer`. `operator_command`
-//!   runs a concurrent command.
-//! - `targeting` turns each scenario entry into a request. `history` collects cluster state until recovery and decides
-//!   when to stop, and `effects` records it. These are pure.
+//! - `daemon_endpoints` connects to the daemons, and `cluster_snapshot` is the state that they report.
+//! - `vm_outage_monitor` probes the VMs. `canaries` are VMs that the run creates, each with a `canary_observer`.
+//!   `operator_command` runs a concurrent command.
+//! - `fault_requests` turns each scenario entry into a request. `post_fault_observations` collects cluster state until
+//!   recovery and decides when to stop, and `user_vm_impact` records it. These are pure.
 //! - `runner` sequences the steps, with a timeout on each wait.
 
 mod canaries;
@@ -20,10 +20,10 @@ mod canary_observer;
 mod cluster_snapshot;
 mod daemon_endpoints;
 mod error;
+mod fault_requests;
 mod operator_command;
 mod post_fault_observations;
 mod runner;
-mod targeting;
 mod user_vm_impact;
 mod vm_outage_monitor;
 
@@ -39,8 +39,8 @@ use pollux_state::chaos::FaultKind;
 use self::{
     cluster_snapshot::ChaosClusterObservation,
     daemon_endpoints::ChaosReachableDaemons,
+    fault_requests::{FaultConstraints, ResolvedFault, resolve_fault},
     runner::RealHostChaosRunner,
-    targeting::{FaultConstraints, ResolvedFault, resolve_fault},
 };
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,

@@ -37,14 +37,14 @@ pub(crate) struct ApiViewBuilder<'a> {
 }
 
 /// The state of a node's log, and what is wrong with it.
-fn log(health: Option<&NodeHealth>) -> (api::RaftLogStatusView, String) {
+fn log(health: Option<&NodeHealth>) -> (api::RaftLogHealthView, String) {
     match health.map(|health| &health.log) {
-        None => (api::RaftLogStatusView::Unknown, String::new()),
-        Some(RaftLogHealth::Well) => (api::RaftLogStatusView::Ok, String::new()),
+        None => (api::RaftLogHealthView::Unknown, String::new()),
+        Some(RaftLogHealth::Well) => (api::RaftLogHealthView::Ok, String::new()),
         Some(RaftLogHealth::Low { free_bytes }) => {
-            (api::RaftLogStatusView::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
+            (api::RaftLogHealthView::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
         }
-        Some(RaftLogHealth::Failed { why }) => (api::RaftLogStatusView::Failed, why.clone()),
+        Some(RaftLogHealth::Failed { why }) => (api::RaftLogHealthView::Failed, why.clone()),
     }
 }
 
@@ -72,7 +72,7 @@ impl ApiViewBuilder<'_> {
             witness: node.witness,
             health: match health.map(|health| health.verdict) {
                 // It is alive, but unreliable.
-                Some(LivenessVerdict::Alive) if log == api::RaftLogStatusView::Failed => api::NodeHealthView::Suspect,
+                Some(LivenessVerdict::Alive) if log == api::RaftLogHealthView::Failed => api::NodeHealthView::Suspect,
                 Some(LivenessVerdict::Alive) => api::NodeHealthView::Alive,
                 Some(LivenessVerdict::Suspect) => api::NodeHealthView::Suspect,
                 Some(LivenessVerdict::Down) => api::NodeHealthView::Down,

@@ -74,7 +74,7 @@ pub use migration::{
     MigrationVolumePlanView, Preflight, PreflightView,
 };
 pub use node::{
-    LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogStatusView, RejectionCounts, RemoveNode,
+    LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, RemoveNode,
     RemovedView,
 };
 pub use operation::{

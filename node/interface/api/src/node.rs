@@ -35,7 +35,7 @@ pub enum NodeHealthView {
 /// The state of a node's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "LogState", rename_all = "lowercase")]
-pub enum RaftLogStatusView {
+pub enum RaftLogHealthView {
     /// It works.
     Ok,
     /// It works, but its disk is low on space.
@@ -75,7 +75,7 @@ pub struct NodeView {
     pub silent_ms: Option<u64>,
     /// State of its log, as reported by the node.
     #[serde(default)]
-    pub log: RaftLogStatusView,
+    pub log: RaftLogHealthView,
     /// Error of its log; empty: none.
     #[serde(default)]
     pub log_trouble: String,

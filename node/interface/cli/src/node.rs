@@ -13,7 +13,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use pollux_api::{NodeHealthView, NodeRole, NodeView, RaftLogStatusView, RejectionCounts, SetNodeLabelsRequest};
+use pollux_api::{NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetNodeLabelsRequest};
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -200,10 +200,10 @@ pub(crate) fn health(health: NodeHealthView) -> &'static str {
 
 fn log(node: &NodeView) -> String {
     match node.log {
-        RaftLogStatusView::Ok => "ok".to_owned(),
-        RaftLogStatusView::Low => format!("low on space: {}", node.log_trouble),
-        RaftLogStatusView::Failed => format!("cannot be written: {}", node.log_trouble),
-        RaftLogStatusView::Unknown => "unknown".to_owned(),
+        RaftLogHealthView::Ok => "ok".to_owned(),
+        RaftLogHealthView::Low => format!("low on space: {}", node.log_trouble),
+        RaftLogHealthView::Failed => format!("cannot be written: {}", node.log_trouble),
+        RaftLogHealthView::Unknown => "unknown".to_owned(),
     }
 }
 
@@ -236,7 +236,7 @@ pub(crate) fn node_table(nodes: &[NodeView]) -> String {
         [
             node.name.clone(),
             match (node.log, &node.drain) {
-                (RaftLogStatusView::Failed, _) => "log failed".to_owned(),
+                (RaftLogHealthView::Failed, _) => "log failed".to_owned(),
                 (_, Some(_)) => format!("{}, drained", health(node.health)),
                 (_, None) => health(node.health).to_owned(),
             },

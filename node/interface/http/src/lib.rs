@@ -18,6 +18,8 @@
 mod backend;
 pub mod caller;
 pub mod client;
+#[cfg(test)]
+mod client_tests;
 mod connection_upgrade;
 pub mod console;
 mod dispatch;
@@ -27,8 +29,6 @@ mod openapi;
 pub mod remote_cluster;
 mod routes;
 pub mod server;
-#[cfg(test)]
-mod tests;
 mod unix_socket_listener;
 
 pub use backend::{ApiBackend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};

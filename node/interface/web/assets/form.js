@@ -1,4 +1,4 @@
-// A dialog's form as a request and as a command. `src/action.rs` writes the attributes that are read here.
+// A dialog's form as a request and as a command. `src/action_dialog.rs` writes the attributes that are read here.
 
 /** Quotes a word for the shell. */
 function quoted(word) {

@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{cluster_view_model::PageRenderContext, widgets::prose};
 
-/// The name rule for VMs, volumes, pools and snapshots, as a pattern and as text.
-const NAME_PATTERN: &str = r"[a-z][a-z0-9\-]{0,39}";
+/// The name rule for VMs, volumes, pools and snapshots, as a hint. The daemon enforces it.
 const NAME_RULE: &str = "Up to 40 of a-z, 0-9 and -, beginning with a letter.";
 
 /// A change that a user can ask for.
@@ -177,7 +176,7 @@ impl FormField {
         let (name, flag) = (Some(self.name).filter(|name| !name.is_empty()), self.flag);
         let hint = if matches!(self.input, FormInputKind::Name(_)) { NAME_RULE } else { self.hint };
         let input = html! { @match &self.input {
-            FormInputKind::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
+            FormInputKind::Name(value) => input name=[name] data-flag=(flag) value=(value) required autocapitalize="none" autocomplete="off";,
             FormInputKind::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
             FormInputKind::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
             FormInputKind::Size { unit, value } => {

@@ -1,7 +1,7 @@
 //! The host table and the host page.
 
 use maud::{Markup, html};
-use pollux_api::{NodeHealthView, NodeView, PoolState, PoolView, RaftLogStatusView, ResourceUsageSample};
+use pollux_api::{NodeHealthView, NodeView, PoolState, PoolView, RaftLogHealthView, ResourceUsageSample};
 use pollux_display::units::{bytes, format_ms, mib};
 
 use crate::{
@@ -18,7 +18,7 @@ fn state(node: &NodeView) -> Markup {
             StatusSeverity::Bad,
             &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))),
         ),
-        _ if node.log == RaftLogStatusView::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
+        _ if node.log == RaftLogHealthView::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
         (NodeHealthView::Suspect, _) => badge(StatusSeverity::Warning, "not responding"),
         (NodeHealthView::Unknown, _) => badge(StatusSeverity::Warning, "unknown"),
         (NodeHealthView::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusSeverity::Off, "drained"),

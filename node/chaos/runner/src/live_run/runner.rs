@@ -14,9 +14,9 @@ use super::{
     canaries::CanaryVms,
     cluster_snapshot::ChaosClusterObservation,
     error::{ChaosRunStopReason, FaultBlocker},
+    fault_requests::{ResolvedFault, resolve_fault},
     operator_command::{ChaosOperatorCommandResult, run_concurrently},
     post_fault_observations::{PostFaultObservations, reason_to_stop},
-    targeting::{ResolvedFault, resolve_fault},
     user_vm_impact::VmInFaultRound,
     vm_outage_monitor::ChaosVmOutageMonitor,
 };

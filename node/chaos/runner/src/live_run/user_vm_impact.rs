@@ -3,7 +3,9 @@
 use pollux_api::EventView;
 use pollux_state::frozen_reason_texts;
 
-use super::{canary_observer::CanaryReport, post_fault_observations::PostFaultObservations, targeting::ResolvedFault};
+use super::{
+    canary_observer::CanaryReport, fault_requests::ResolvedFault, post_fault_observations::PostFaultObservations,
+};
 use crate::judge::{
     operator_actions::OperatorImpact,
     pre_fault::PreFaultGuestState,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogStatusView};
+use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogHealthView};
 use pollux_leader::ha_restart::suspension;
 use pollux_raft::ConsensusStatus;
 use pollux_state::{
@@ -84,17 +84,17 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
             report(ProblemCode::FaultInjected, format!("node {name} is {}", fault.describe()), END_FAULT_ADVICE);
         }
         match node.log {
-            RaftLogStatusView::Failed => {
+            RaftLogHealthView::Failed => {
                 let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
                 report(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE);
                 continue;
             }
-            RaftLogStatusView::Low => report(
+            RaftLogHealthView::Low => report(
                 ProblemCode::LogSpaceLow,
                 format!("node {name} is low on space for its log: {}", node.log_trouble),
                 "free space on the file system of its state directory; with a full disk the node accepts no changes",
             ),
-            RaftLogStatusView::Ok | RaftLogStatusView::Unknown => {}
+            RaftLogHealthView::Ok | RaftLogHealthView::Unknown => {}
         }
         match node.health {
             NodeHealthView::Alive | NodeHealthView::Suspect | NodeHealthView::Down if node.incarnation == 0 => {
@@ -360,7 +360,7 @@ pub(crate) fn failure_tolerance(nodes: &[NodeView]) -> Option<u64> {
     let voters = nodes.iter().filter(|node| node.role == NodeRole::Voter);
     let (alive, all) = voters.fold((0, 0), |(alive, all), node| {
         let decides = matches!(node.health, NodeHealthView::Alive | NodeHealthView::Suspect)
-            && node.log != RaftLogStatusView::Failed;
+            && node.log != RaftLogHealthView::Failed;
         (alive + u64::from(decides), all + 1)
     });
     alive.checked_sub(all / 2 + 1)
@@ -373,7 +373,7 @@ fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
         return None;
     }
     let dead =
-        voters.iter().filter(|node| node.health == NodeHealthView::Down || node.log == RaftLogStatusView::Failed);
+        voters.iter().filter(|node| node.health == NodeHealthView::Down || node.log == RaftLogHealthView::Failed);
     let dead: Vec<&str> = dead.map(|node| node.name.as_str()).collect();
     if failure_tolerance(nodes) == Some(0) && !dead.is_empty() {
         let (alive, all, names) = (voters.len() - dead.len(), voters.len(), dead.join(", "));

@@ -3,10 +3,7 @@
 use std::str::FromStr;
 
 use pollux_api::CreateNic;
-use pollux_state::{
-    limits::NIC_MTU,
-    vlan::{self, VlanTrunk},
-};
+use pollux_state::vlan::{self, VlanTrunk};
 use pollux_wire::id::MacAddr;
 
 use crate::exit::CliError;
@@ -49,11 +46,9 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
     Ok(nic)
 }
 
-/// Parses the MTU of a NIC, in bytes.
+/// Parses the MTU of a NIC, in bytes. The daemon checks its range.
 pub(super) fn mtu(text: &str) -> Result<u32, CliError> {
-    text.parse().ok().filter(|bytes| NIC_MTU.contains(bytes)).ok_or_else(|| {
-        CliError::usage(format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
-    })
+    text.parse().map_err(|_| CliError::usage(format!("{text} is not an MTU; give a number of bytes, such as 9000")))
 }
 
 #[cfg(test)]

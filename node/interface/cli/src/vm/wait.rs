@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pollux_api::{
-    Desired, NodeHealthView, NodeView, Protection, RaftLogStatusView, VmOwnershipPhaseView, VmRunStateView, VmView,
+    Desired, NodeHealthView, NodeView, Protection, RaftLogHealthView, VmOwnershipPhaseView, VmRunStateView, VmView,
 };
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
@@ -93,7 +93,7 @@ pub(crate) async fn until_stopped(
 /// The reason why a node cannot start or stop its VMs, if it cannot.
 fn node_problem(node: &NodeView) -> Option<String> {
     match (node.health, node.log) {
-        (_, RaftLogStatusView::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
+        (_, RaftLogHealthView::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
         (NodeHealthView::Down | NodeHealthView::Suspect, _) => Some(format!("{} does not respond", node.name)),
         (NodeHealthView::Alive | NodeHealthView::Unknown, _) => None,
     }
@@ -302,7 +302,7 @@ mod tests {
     fn reports_why_a_node_cannot_stop_vms() {
         assert_eq!(node_problem(&node()), None);
         for (node, why) in [
-            (NodeView { log: RaftLogStatusView::Failed, ..node() }, "cannot write its log"),
+            (NodeView { log: RaftLogHealthView::Failed, ..node() }, "cannot write its log"),
             (NodeView { health: NodeHealthView::Down, ..node() }, "does not respond"),
         ] {
             assert!(node_problem(&node).is_some_and(|reported| reported.contains(why)), "{why}");

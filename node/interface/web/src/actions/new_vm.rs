@@ -14,7 +14,7 @@ use crate::{
 
 const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \
                      `pollux vm create --image` with `--ssh-key`.";
-const DISK: &str = "Empty: 32, for Windows 64, or the image's size.";
+const DISK: &str = "Default: 32 GiB (Windows: 64 GiB), or the size of the image.";
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
 pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
