@@ -22,7 +22,9 @@ use crate::{
     ha_lease_grants::LeaseGrantTable,
     leader_tracking, liveness,
     liveness::HeartbeatTracker,
-    log_failure_recovery, membership_reconciler,
+    log_failure_recovery,
+    log_failure_recovery::diskless_follower,
+    membership_reconciler,
     node_removal::LostLogEntries,
     openraft_instance::{RaftEngine, RaftEngineShared},
     openraft_types::{Leadership, Raft, RaftMember},
@@ -117,6 +119,8 @@ struct ConsensusInner {
     removal_lock: Arc<tokio::sync::Mutex<()>>,
     incarnation: watch::Sender<Option<Incarnation>>,
     leader: watch::Sender<Option<NodeId>>,
+    /// The leader that this node follows in memory while its log has failed.
+    followed_leader: watch::Sender<Option<NodeId>>,
     core: watch::Sender<PolledRaftElectionState>,
     election_counter: Mutex<ElectionCounter>,
     /// The last contact with the current leader.
@@ -152,6 +156,7 @@ impl Consensus {
             removal_lock: Arc::default(),
             incarnation: watch::Sender::new(None),
             leader: watch::Sender::new(None),
+            followed_leader: watch::Sender::new(None),
             core: watch::Sender::default(),
             election_counter: Mutex::default(),
             last_contact: Mutex::default(),
@@ -169,6 +174,7 @@ impl Consensus {
     fn start_tasks(&self) {
         let tasks = &self.0.tasks;
         tasks.spawn(log_failure_recovery::run(self.clone()));
+        tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(diskless_follower::run(self.clone())));
         tasks.spawn(election_state::run(self.clone()));
         tasks.spawn(pre_vote::run(self.clone()));
         tasks.spawn(leader_tracking::heartbeat_sender::run(self.clone()));
@@ -214,6 +220,14 @@ impl Consensus {
 
     pub(crate) fn set_leader(&self, leader: Option<NodeId>) {
         self.0.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
+    }
+
+    pub(crate) fn followed_leader(&self) -> &watch::Sender<Option<NodeId>> {
+        &self.0.followed_leader
+    }
+
+    pub(crate) fn watch_log_health(&self) -> watch::Receiver<RaftLogHealth> {
+        self.0.log.subscribe()
     }
 
     /// The last polled state of openraft's core.

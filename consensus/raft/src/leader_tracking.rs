@@ -18,7 +18,7 @@ use crate::{
 /// Publishes the leader until the consensus layer stops.
 pub(crate) async fn run(consensus: Consensus) {
     let leadership = consensus.leadership();
-    let mut core = consensus.core();
+    let (mut core, mut followed) = (consensus.core(), consensus.followed_leader().subscribe());
     loop {
         let state = core.borrow_and_update().clone();
         let leader = match state {
@@ -29,10 +29,11 @@ pub(crate) async fn run(consensus: Consensus) {
                 None
             }
         };
-        consensus.set_leader(leader);
+        consensus.set_leader(followed.borrow_and_update().or(leader));
         tokio::select! {
             () = consensus.stopping() => break,
             changed = core.changed() => if changed.is_err() { break },
+            Ok(()) = followed.changed() => {}
         }
     }
     consensus.set_leader(None);

@@ -1,12 +1,14 @@
 //! Detects an unwritable log and recovers from it.
 //!
 //! openraft stops at the first failed write, after which the store rejects all writes. Guests do not depend on it, so
-//! the node keeps running, reports the failure in each heartbeat ([`liveness`](crate::liveness)), and retries opening
+//! the node keeps running, reports the failure in each heartbeat ([`liveness`](crate::liveness)), follows the cluster in memory ([`diskless_follower`]), and retries opening
 //! the store. It then rejoins as after a restart, but keeps its incarnation and its guests.
 //!
 //! A hung disk counts as failed until it responds.
 //!
 //! One task per node, from start to shutdown. It also publishes the leadership of the current openraft instance.
+
+pub(crate) mod diskless_follower;
 
 use std::time::Duration;
 

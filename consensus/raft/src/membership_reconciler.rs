@@ -92,12 +92,14 @@ pub(crate) fn candidates(
         Some(health) if health.verdict == LivenessVerdict::Down && dead(health) => VoterHealth::Dead,
         Some(_) | None => VoterHealth::Overdue,
     };
+    let racks = state.racks();
     let candidate = |(id, node): (&NodeId, &pollux_state::node::Node)| VoterCandidate {
         id: id.0,
         health: status(*id),
         // A node that has joined and never started may never do so.
         eligible: node.incarnation != Incarnation::default() && is_caught_up(metrics, id.0),
         witness: node.witness,
+        rack: node.rack.as_deref().and_then(|rack| racks.get(rack)?.first()).unwrap_or(id).0,
     };
     state.nodes.iter().map(candidate).collect()
 }
@@ -232,6 +234,9 @@ mod tests {
             labels: Default::default(),
             drain: None,
             witness: false,
+            rack: None,
+            lost_uplinks: Default::default(),
+            links: Default::default(),
         };
         let nodes = ids.iter().map(|id| (NodeId(*id), node(id))).collect();
         ClusterState { nodes, last_node: NodeId(last), ..ClusterState::default() }
@@ -244,8 +249,13 @@ mod tests {
     }
 
     fn step(state: &ClusterState, membership: &Membership) -> Option<MembershipStep> {
-        let healthy =
-            |id: &NodeId| VoterCandidate { id: id.0, health: VoterHealth::Healthy, eligible: true, witness: false };
+        let healthy = |id: &NodeId| VoterCandidate {
+            id: id.0,
+            health: VoterHealth::Healthy,
+            eligible: true,
+            witness: false,
+            rack: id.0,
+        };
         let candidates: Vec<VoterCandidate> = state.nodes.keys().map(healthy).collect();
         next_step(state, membership, 1, &candidates, true)
     }

@@ -97,6 +97,16 @@ impl Consensus {
             | Command::Volume(_)
             | Command::Chaos(_)
             | Command::Access(_)
+            | Command::Notify(_)
+            | Command::ChangeSettings { .. }
+            | Command::SetRack { .. }
+            | Command::SetLink { .. }
+            | Command::ReportUplinks { .. }
+            | Command::CaKeyStored {}
+            | Command::StartJob { .. }
+            | Command::EndJob { .. }
+            | Command::BeginBalance {}
+            | Command::EndBalance { .. }
             | Command::Found { .. }
             | Command::AddToken { .. }
             | Command::Join { .. }

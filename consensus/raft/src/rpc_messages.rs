@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     lost_entry_detection::FollowerLastAckedEntry,
-    openraft_types::{LogId, TypeConfig},
+    openraft_types::{Entry, LogId, TypeConfig},
 };
 
 /// An RPC: its method number and its request and reply types.
@@ -86,6 +86,18 @@ exchange!(
     /// Renew the leases of these guests.
     Lease = rpc_method_numbers::LEASE, GuestLeaseRequest => LeaseReply
 );
+
+exchange!(
+    /// The committed entries after this index. The receiver waits a moment if it has none.
+    Committed = rpc_method_numbers::COMMITTED, u64 => CommittedReply
+);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct CommittedReply {
+    /// The leader with which the receiver is in contact.
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) entries: Vec<Entry>,
+}
 
 /// The guests of one node that need a lease, each with the generation at which it runs them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -244,7 +256,7 @@ mod tests {
         let entry = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 9 });
         assert_decodes_as(&json!({ "last_log": entry }), &PreVoteRequest { last_log });
         let command = Command::Cancel { op: OpId([4; 16]) };
-        let proposal = Proposal { user: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
+        let proposal = Proposal { user: None, trigger: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
         let pinned = json!({ "proposal": cancel, "wait_ms": 2000 });
         assert_decodes_as(&pinned, &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None });

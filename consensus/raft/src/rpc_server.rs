@@ -12,8 +12,8 @@ use crate::{
     encoding::{STORED, decode, encode},
     openraft_types::{Raft, Vote},
     rpc_messages::{
-        Append, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc, ReadIndex,
-        ReportLostEntries, RequestVote, SnapshotChunk,
+        Append, Committed, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc,
+        ReadIndex, ReportLostEntries, RequestVote, SnapshotChunk,
     },
 };
 
@@ -91,6 +91,9 @@ impl Consensus {
             Liveness::METHOD => {
                 decode_request::<Liveness>(body)?;
                 reply::<Liveness>(&self.local_liveness(self.timing().election_max).await)
+            }
+            Committed::METHOD => {
+                reply::<Committed>(&self.committed_after(decode_request::<Committed>(body)?).await.map_err(stopped)?)
             }
             other => Err(RaftRpcRefusal::NoSuchMethod(other)),
         }

@@ -73,7 +73,7 @@ impl Consensus {
                 ServerState::Leader => RaftRole::Leader,
                 ServerState::Shutdown => RaftRole::Stopped,
             },
-            leader: metrics.current_leader.map(NodeId),
+            leader: self.followed_leader().borrow().or(metrics.current_leader.map(NodeId)),
             term: metrics.current_term,
             voters: members.voter_ids().map(NodeId).collect(),
             learners: members.learner_ids().map(NodeId).collect(),

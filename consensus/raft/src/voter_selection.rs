@@ -1,8 +1,9 @@
 //! Selects the voters: an odd number of live nodes, at most [`VOTERS_MAX`].
 //!
 //! Pure: from the current voters and the leader's view of the nodes, [`next`] computes a minimal change. The reasons
-//! for one are, in order: a voter was removed; the node count calls for more or fewer voters; or a long-dead voter can
-//! be replaced. After every change a majority of the new voters is alive.
+//! for one are, in order: a voter was removed; the node count calls for more or fewer voters; a long-dead voter can be
+//! replaced; or the voters can be spread better over the racks. After every change a majority of the new voters is
+//! alive.
 //!
 //! An even number tolerates no more failures than the odd number below it. So only one of two nodes votes
 //! (docs/adr/0014), and an eligible host is preferred to a witness: it then needs no other machine for its quorum.
@@ -39,6 +40,8 @@ pub(crate) struct VoterCandidate {
     pub(crate) eligible: bool,
     /// True if it is there only to vote.
     pub(crate) witness: bool,
+    /// Its failure domain: the ID of the first node in its rack, or else its own.
+    pub(crate) rack: u64,
 }
 
 /// The voters that should replace `voters`; `None`: no change is necessary, or possible now. `members` are the nodes of
@@ -54,7 +57,7 @@ pub(crate) fn next(
     let new = if removed || plan.keep.len() > plan.target {
         plan.best()
     } else {
-        plan.grow().or_else(|| plan.replace_dead().filter(|_| replace))
+        plan.grow().or_else(|| plan.replace_dead().filter(|_| replace)).or_else(|| plan.spread())
     };
     let host = sole_host_voter(new.as_ref().unwrap_or(voters), members);
     host.map(|host| BTreeSet::from([host])).or(new)
@@ -71,7 +74,7 @@ struct VoterPlan<'a> {
     leader: Option<u64>,
     /// Voters that are still members: the leader first, then by their health.
     keep: Vec<&'a VoterCandidate>,
-    /// Other nodes that are ready to vote.
+    /// Other nodes that are ready to vote; each is from the rack with the fewest voters before it.
     spare: Vec<&'a VoterCandidate>,
     /// The desired number of voters.
     target: usize,
@@ -84,7 +87,16 @@ impl<'a> VoterPlan<'a> {
         keep.sort_by_key(|voter| (leader != Some(voter.id), voter.health, voter.id));
         let eligible = |candidate: &&VoterCandidate| !votes(candidate) && candidate.eligible;
         let started = members.iter().filter(eligible);
-        let spare = started.filter(|candidate| candidate.health == VoterHealth::Healthy).collect();
+        let mut ready: Vec<&VoterCandidate> =
+            started.filter(|candidate| candidate.health == VoterHealth::Healthy).collect();
+        let mut spare = Vec::new();
+        let alive: Vec<&VoterCandidate> =
+            keep.iter().copied().filter(|voter| voter.health != VoterHealth::Dead).collect();
+        while spare.len() < VOTERS_MAX
+            && let Some(at) = (0..ready.len()).min_by_key(|at| in_rack(alive.iter().chain(&spare), ready[*at].rack))
+        {
+            spare.push(ready.remove(at));
+        }
         let counted = members.iter().filter(|candidate| votes(candidate) || candidate.eligible).count();
         Self { leader, keep, spare, target: voter_count(counted) }
     }
@@ -115,6 +127,16 @@ impl<'a> VoterPlan<'a> {
         self.has_quorum(&chosen).then(|| ids(&chosen))
     }
 
+    /// Moves one vote from the rack with the most to one with at least two fewer. Only while all voters are healthy.
+    fn spread(&self) -> Option<BTreeSet<u64>> {
+        let votes = |candidate: &VoterCandidate| in_rack(self.keep.iter(), candidate.rack);
+        let gone = self.keep.iter().filter(|voter| self.leader != Some(voter.id)).max_by_key(|voter| votes(voter))?;
+        let new = self.spare.first().filter(|new| votes(new) + 2 <= votes(gone))?;
+        let chosen: Vec<&VoterCandidate> =
+            self.keep.iter().filter(|voter| voter.id != gone.id).chain([new]).copied().collect();
+        self.keep.iter().all(|voter| self.is_alive(voter)).then(|| ids(&chosen))
+    }
+
     fn is_alive(&self, voter: &VoterCandidate) -> bool {
         voter.health == VoterHealth::Healthy || self.leader == Some(voter.id)
     }
@@ -124,6 +146,10 @@ impl<'a> VoterPlan<'a> {
         let living = chosen.iter().filter(|voter| self.is_alive(voter)).count();
         living * 2 > chosen.len()
     }
+}
+
+fn in_rack<'a>(voters: impl Iterator<Item = &'a &'a VoterCandidate>, rack: u64) -> usize {
+    voters.filter(|voter| voter.rack == rack).count()
 }
 
 fn ids(chosen: &[&VoterCandidate]) -> BTreeSet<u64> {
@@ -144,7 +170,8 @@ mod tests {
                 'd' => VoterHealth::Dead,
                 _ => return None,
             };
-            Some(VoterCandidate { id: at as u64 + 1, health, eligible: letter != 'b', witness: letter == 'v' })
+            let id = at as u64 + 1;
+            Some(VoterCandidate { id, health, eligible: letter != 'b', witness: letter == 'v', rack: id })
         };
         states.chars().enumerate().filter_map(candidate).collect()
     }
@@ -188,6 +215,23 @@ mod tests {
         assert_eq!(change(&[1, 2, 3], "wwwww"), Some(vec![1, 2, 3, 4, 5]));
         assert_eq!(change(&[1, 2, 3, 4, 5], "wwwwwww"), None);
         assert_eq!(change(&[1], "wwwww"), Some(vec![1, 2, 3, 4, 5]), "in one step, if all are eligible");
+    }
+
+    #[test]
+    fn voters_spread_over_the_racks_and_then_stay() {
+        let settle = |voters: &[u64], states: &str, racks: &str| {
+            let in_racks = members(states).into_iter().zip(racks.bytes());
+            let members: Vec<_> = in_racks.map(|(it, rack)| VoterCandidate { rack: rack.into(), ..it }).collect();
+            let steps =
+                std::iter::successors(Some(voters.iter().copied().collect()), |it| next(it, Some(1), &members, true));
+            let steps: Vec<BTreeSet<u64>> = steps.take(10).collect();
+            assert!(steps.len() < 10, "{steps:?}");
+            Vec::from_iter(steps[steps.len() - 1].iter().copied())
+        };
+        assert_eq!(settle(&[1, 2, 3, 4, 5], "wwwwwwwww", "aaaaabbcc"), [1, 2, 6, 7, 8]);
+        assert_eq!(settle(&[1], "wwwwwww", "aaaabbc"), [1, 2, 5, 6, 7]);
+        assert_eq!(settle(&[1, 2, 3, 4, 5], "wwwwoww", "aaaaabc"), [1, 2, 3, 4, 5], "not while a voter is overdue");
+        assert_eq!(settle(&[1, 2, 3], "wwdww", "abcac").len(), 5);
     }
 
     #[test]

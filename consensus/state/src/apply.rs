@@ -6,6 +6,7 @@
 
 mod access;
 mod affinity;
+mod balancing;
 mod chaos;
 mod disk_attachment;
 mod disk_serials;
@@ -13,19 +14,23 @@ mod drains;
 mod failover_history;
 mod ha_restart;
 mod hotplug;
+mod jobs;
 mod lockstep_pairs;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;
 mod node_removal;
 mod nodes;
+mod notifications;
 mod outage_event_dedup;
 mod ownership;
 mod pair_member_replacement;
 mod pools;
 pub(crate) mod quorum_recovery;
+mod rebuilds;
 mod reconfigure;
 mod replicas;
+mod settings;
 mod storage_migrations;
 mod takeover_disk_rewinds;
 mod vms;
@@ -51,14 +56,18 @@ use crate::{
     access::AccessControl,
     chaos::ChaosState,
     command::{AppliedEntry, ApplyOutcome, Command, Proposal, Refusal, VmCommand, VolumeCommand},
-    event::ClusterEvent,
+    event::{ClusterEvent, Notice},
     failover_history::FailoverHistory,
+    feature_level::HEALING_SINCE,
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
-    limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX},
+    job::NodeJob,
+    limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TRIGGER_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
+    notifications::Notifications,
     operation::{Operation, OperationKind, OperationResult},
     outage_event_dedup::OutageEventDedup,
+    settings::ClusterSettings,
     text_sanitizing::{clip, sanitize},
     vm::{Vm, VmOwnershipPhase},
     volume::{Pool, Volume},
@@ -123,6 +132,15 @@ pub struct ClusterState {
     /// Failed hosts and lost quorums that events have recorded.
     #[serde(default, skip_serializing_if = "OutageEventDedup::is_empty")]
     pub availability: OutageEventDedup,
+    /// What the cluster does without an operator.
+    #[serde(default)]
+    pub settings: ClusterSettings,
+    /// Notification channels.
+    #[serde(default, skip_serializing_if = "Notifications::is_unused")]
+    pub notifications: Notifications,
+    /// Imports and exports under way.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub jobs: BTreeMap<OpId, NodeJob>,
 }
 
 /// A cluster that was recovered ([`crate::QuorumRecovery`]).
@@ -173,6 +191,7 @@ pub struct ApplySafetyChecks {
     await_lease: bool,
     scoped_rollback: bool,
     one_fault: bool,
+    await_rebuild: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
     pub(crate) pools_level: u32,
 }
@@ -187,6 +206,7 @@ impl Default for ApplySafetyChecks {
             await_lease: true,
             scoped_rollback: true,
             one_fault: true,
+            await_rebuild: true,
             pools_level: 0,
         }
     }
@@ -234,6 +254,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_lease_commitment() -> Self {
         Self { await_lease: false, ..Self::default() }
+    }
+
+    /// A rebuild removes the lost replica when it begins.
+    #[must_use]
+    pub fn without_rebuild_wait() -> Self {
+        Self { await_rebuild: false, ..Self::default() }
     }
 
     /// A failed migration also removes the new replicas of other operations.
@@ -366,6 +392,10 @@ impl EventSubject {
         Self { volume: Some(volume), ..Self::default() }
     }
 
+    fn operation(op: OpId) -> Self {
+        Self { op: Some(op), ..Self::default() }
+    }
+
     fn vm_operation(vm: VmId, node: NodeId, op: OpId) -> Self {
         Self { node: Some(node), op: Some(op), ..Self::vm(vm) }
     }
@@ -381,6 +411,7 @@ impl LogEntryApplier<'_> {
             Command::Volume(command) => self.apply_volume_command(command),
             Command::Chaos(command) => self.apply_chaos_command(command),
             Command::Access(command) => self.apply_access_command(command),
+            Command::Notify(command) => self.apply_notify_command(command),
             Command::Found { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
@@ -401,9 +432,21 @@ impl LogEntryApplier<'_> {
             Command::SetHealing { healing } => self.set_ha_settings(*healing),
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
+            Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
+            Command::SetRack { node, rack } => self.set_rack(*node, rack.as_deref()),
+            Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
+            Command::ReportUplinks { lost } => self.report_uplinks(lost),
+            Command::CaKeyStored {} => self.record_ca_key(),
+            Command::StartJob { job, incarnation, title, request } => {
+                self.start_job(*job, *incarnation, title, request)
+            }
+            Command::EndJob { job, failure } => self.end_job(*job, failure.as_deref()),
+            Command::BeginBalance {} => self.begin_balance(),
+            Command::EndBalance { op } => self.end_balance(*op, OperationResult::Balanced),
         }?;
         self.end_pairs_without_disks();
         self.review_successors();
+        self.review_rebuilds();
         self.end_drains();
         // Any entry may have freed a slot, or made a queued migration obsolete.
         self.advance_queue();
@@ -493,6 +536,16 @@ impl LogEntryApplier<'_> {
                 self.record_comparison(*volume, *op, *generation, *version, comparison)
             }
             VolumeCommand::EndVolumeMove { volume, op, version } => self.end_storage_migration(*volume, *op, *version),
+            VolumeCommand::BeginRebuild { volume, from, pool, version } => {
+                self.begin_rebuild(*volume, *from, *pool, *version)
+            }
+            VolumeCommand::AbortRebuild { op, reason } => self.abort_rebuild(*op, Some(reason)),
+            VolumeCommand::SetReplicaCount { volume, pools, version } => {
+                self.set_replica_count(*volume, pools, *version)
+            }
+            VolumeCommand::ReportMismatch { volume, generation, version, replicas } => {
+                self.record_mismatch(*volume, *generation, *version, replicas)
+            }
         }
     }
 
@@ -627,7 +680,19 @@ impl LogEntryApplier<'_> {
     /// Records the operation that this proposal starts, in a reserved slot. Without `begun` it is queued.
     fn insert_operation(&mut self, kind: OperationKind, begun: Option<UnixMs>) {
         let (id, index, started) = (self.proposal.id, self.position.index, self.proposal.at);
-        self.state.operations.insert(id, Operation { id, kind, cancel: false, index, started, begun, ended: None });
+        let trigger = self.trigger();
+        self.state
+            .operations
+            .insert(id, Operation { id, kind, cancel: false, index, started, begun, ended: None, trigger });
+    }
+
+    /// The reason why the cluster proposed this by itself. Older daemons would not store it.
+    fn trigger(&self) -> Option<String> {
+        self.proposal
+            .trigger
+            .as_deref()
+            .filter(|_| self.state.level >= HEALING_SINCE)
+            .map(|text| clip(text, TRIGGER_MAX))
     }
 
     fn mark_cancelled(&mut self, op: OpId) {
@@ -647,7 +712,25 @@ impl LogEntryApplier<'_> {
         }
     }
 
+    /// Records an event. Those of automatic operations and of failovers are marked for notification.
     pub(crate) fn event(&mut self, subject: EventSubject, text: impl AsRef<str>) {
+        let operation = subject.op.and_then(|op| self.state.operations.get(&op));
+        let trigger = operation.and_then(|operation| operation.trigger.as_deref());
+        let is_failover = subject.vm.is_some()
+            && matches!(
+                self.proposal.command,
+                Command::Vm(VmCommand::Restart { .. } | VmCommand::TakeOver { .. } | VmCommand::Hung { .. })
+            );
+        let notice =
+            (self.state.level >= HEALING_SINCE && (trigger.is_some() || is_failover)).then_some(Notice::Action);
+        let text = match trigger.filter(|_| subject.op == Some(self.proposal.id)) {
+            Some(trigger) => format!("{}, because {trigger}", text.as_ref()),
+            None => text.as_ref().into(),
+        };
+        self.notice(notice, subject, &text);
+    }
+
+    fn notice(&mut self, notice: Option<Notice>, subject: EventSubject, text: &str) {
         let state = &mut *self.state;
         if state.events.len() >= EVENTS_MAX {
             state.events.pop_front();
@@ -656,7 +739,7 @@ impl LogEntryApplier<'_> {
         let EventSubject { node, vm, op, volume } = subject;
         let (number, at) = (state.last_event, self.proposal.at);
         let user = self.proposal.user.as_deref().map(|user| clip(user, NAME_MAX));
-        state.events.push_back(ClusterEvent { number, at, node, vm, op, volume, user, text: sanitize(text.as_ref()) });
+        state.events.push_back(ClusterEvent { number, at, node, vm, op, volume, user, text: sanitize(text), notice });
     }
 }
 

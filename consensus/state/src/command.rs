@@ -3,6 +3,7 @@
 mod access;
 mod chaos;
 mod flat_serde;
+mod notify;
 mod vm;
 mod volume;
 
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     access::AccessCommand,
     chaos::ChaosCommand,
+    notify::NotifyCommand,
     vm::VmCommand,
     volume::{ReplicaDigestComparison, VolumeCommand},
 };
@@ -23,8 +25,9 @@ use crate::{
     UnixMs,
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    node::{DrainSpec, HostCapabilities},
+    node::{DrainSpec, HostCapabilities, NodeLink},
     outage_event_dedup::NodeOrQuorumChange,
+    settings::RebuildPolicy,
     vm::{DesiredVmState, VmSpec},
 };
 
@@ -41,6 +44,9 @@ pub struct Proposal {
     /// The remote user who requested it, as authenticated by the proposer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The reason why the cluster proposes it without a user. The operation that it starts keeps this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trigger: Option<String>,
     /// The change.
     pub command: Command,
 }
@@ -62,6 +68,9 @@ pub enum Command {
     /// Users.
     #[serde(skip)]
     Access(AccessCommand),
+    /// Notifications.
+    #[serde(skip)]
+    Notify(NotifyCommand),
     /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
     Found {
         /// The cluster's identity.
@@ -204,6 +213,61 @@ pub enum Command {
         /// The user's request; `None`: the node accepts VMs again.
         drain: Option<DrainSpec>,
     },
+    /// Change cluster settings. Those that are `None` stay as they are.
+    ChangeSettings {
+        /// When lost replicas are rebuilt.
+        rebuild: Option<RebuildPolicy>,
+        /// Whether the hosts are balanced automatically.
+        auto_balance: Option<bool>,
+    },
+    /// Put a node into a rack.
+    SetRack {
+        /// The node.
+        node: NodeId,
+        /// The rack; `None`: the node shares its rack with no other.
+        rack: Option<String>,
+    },
+    /// Give a node an additional network link, change it or remove it.
+    SetLink {
+        /// The node.
+        node: NodeId,
+        /// The link's number, from 1.
+        number: u8,
+        /// The link; `None`: remove it.
+        link: Option<NodeLink>,
+    },
+    /// `by` reports which of its bridges have lost their uplink.
+    ReportUplinks {
+        /// All such bridges.
+        lost: BTreeSet<String>,
+    },
+    /// `by` has stored a copy of the cluster's CA key.
+    CaKeyStored {},
+    /// `by` starts an import or an export, or starts one again that its previous daemon left unfinished.
+    StartJob {
+        /// The job.
+        job: OpId,
+        /// The daemon that runs it.
+        incarnation: Incarnation,
+        /// What it does.
+        title: String,
+        /// The request, as the daemon encodes it.
+        request: String,
+    },
+    /// A job of `by` has ended, or was never started.
+    EndJob {
+        /// The job.
+        job: OpId,
+        /// The reason why it failed.
+        failure: Option<String>,
+    },
+    /// Start balancing the hosts. Outcome: [`ApplyOutcome::Accepted`].
+    BeginBalance {},
+    /// The leader finds no further migration worth making.
+    EndBalance {
+        /// The operation.
+        op: OpId,
+    },
 }
 
 /// The rollback of one volume to a snapshot.
@@ -270,6 +334,7 @@ impl Command {
             (Self::Volume(one), Self::Volume(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Chaos(one), Self::Chaos(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Access(one), Self::Access(two)) => mem::discriminant(one) == mem::discriminant(two),
+            (Self::Notify(one), Self::Notify(two)) => mem::discriminant(one) == mem::discriminant(two),
             (one, two) => mem::discriminant(one) == mem::discriminant(two),
         }
     }
@@ -330,6 +395,12 @@ impl From<VolumeCommand> for Command {
 impl From<AccessCommand> for Command {
     fn from(command: AccessCommand) -> Self {
         Self::Access(command)
+    }
+}
+
+impl From<NotifyCommand> for Command {
+    fn from(command: NotifyCommand) -> Self {
+        Self::Notify(command)
     }
 }
 

@@ -29,4 +29,18 @@ pub struct ClusterEvent {
     /// The remote user who requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Set if notification channels are told about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<Notice>,
+}
+
+/// The reason why an event is worth a notification.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Notice {
+    /// The cluster acted by itself.
+    Action,
+    /// The problem with this key has begun.
+    ProblemRaised(String),
+    /// The problem with this key has ended.
+    ProblemCleared(String),
 }

@@ -16,6 +16,7 @@ use crate::{
     apply::{EventSubject, LogEntryApplier},
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_LEGACY, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
+    node::DrainSpec,
     vm::Nic,
     volume::VolumeHoldPurpose,
 };
@@ -90,6 +91,8 @@ pub const AVAILABILITY_SINCE: u32 = 7;
 pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
 /// The level from which one conditional entry can change all settings of a VM.
 pub const REVISIONS_SINCE: u32 = 7;
+/// The level from which the cluster rebuilds replicas, evacuates hosts, knows racks and sends notifications.
+pub const HEALING_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -102,6 +105,23 @@ impl Command {
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
+            Self::Notify(_)
+            | Self::ChangeSettings { .. }
+            | Self::SetRack { .. }
+            | Self::SetLink { .. }
+            | Self::ReportUplinks { .. }
+            | Self::CaKeyStored {}
+            | Self::StartJob { .. }
+            | Self::EndJob { .. }
+            | Self::BeginBalance {}
+            | Self::EndBalance { .. }
+            | Self::DrainNode { drain: Some(DrainSpec { replicas: true, .. }), .. }
+            | Self::Volume(
+                VolumeCommand::BeginRebuild { .. }
+                | VolumeCommand::AbortRebuild { .. }
+                | VolumeCommand::SetReplicaCount { .. }
+                | VolumeCommand::ReportMismatch { .. },
+            ) => HEALING_SINCE,
             // Below level 4, sizes are whole blocks.
             Self::CreateVolume { size, .. } | Self::Volume(VolumeCommand::GrowVolume { size, .. })
                 if size.is_multiple_of(SECTOR_BYTES) && !size.is_multiple_of(VOLUME_BLOCK_BYTES) =>

@@ -1,10 +1,10 @@
-//! HA settings: VMs of a failed host are restarted on other nodes, unless that is suspended.
+//! The suspension of automatic healing: by a user, or because many nodes failed together.
 
 use serde::{Deserialize, Serialize};
 
 use crate::UnixMs;
 
-/// If more than one in this many nodes is unresponsive at once, the cause is a network failure or an isolated leader,
+/// If more than one in this many nodes stops responding together, the cause is a network failure or an isolated leader,
 /// not dead hosts.
 pub const STORM_DIVISOR: usize = 3;
 
@@ -27,49 +27,15 @@ pub enum HaSuspension {
     Paused(UnixMs),
     /// Too many nodes are unresponsive at once.
     Storm {
-        /// Unresponsive nodes.
+        /// Nodes that stopped responding together.
         unresponsive: usize,
-        /// Nodes that ever started.
+        /// Nodes that were in service until then.
         total: usize,
     },
 }
 
-impl HaRestartOverrides {
-    /// The reason why restarts are suspended at `now`, if any, given the numbers of unresponsive nodes and of nodes
-    /// that ever started.
-    #[must_use]
-    pub fn suspension(&self, now: UnixMs, unresponsive: usize, total: usize) -> Option<HaSuspension> {
-        if now < self.paused_until {
-            return Some(HaSuspension::Paused(self.paused_until));
-        }
-        let storm = unresponsive > 1 && unresponsive * STORM_DIVISOR > total && now >= self.despite_storm_until;
-        storm.then_some(HaSuspension::Storm { unresponsive, total })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn storm_needs_several_hosts_and_over_a_third() {
-        let usual = HaRestartOverrides::default();
-        assert_eq!(usual.suspension(10, 1, 3), None);
-        assert_eq!(usual.suspension(10, 1, 2), None, "one host of any number may die");
-        assert_eq!(usual.suspension(10, 2, 6), None);
-        assert_eq!(usual.suspension(10, 2, 5), Some(HaSuspension::Storm { unresponsive: 2, total: 5 }));
-        let overridden = HaRestartOverrides { despite_storm_until: 20, ..usual };
-        assert_eq!(overridden.suspension(10, 2, 5), None, "an operator has overridden it");
-        assert_eq!(
-            overridden.suspension(20, 2, 5),
-            Some(HaSuspension::Storm { unresponsive: 2, total: 5 }),
-            "the override expires"
-        );
-    }
-
-    #[test]
-    fn ha_pause_expires_automatically() {
-        let paused = HaRestartOverrides { paused_until: 20, ..HaRestartOverrides::default() };
-        assert_eq!((paused.suspension(19, 1, 3), paused.suspension(20, 1, 3)), (Some(HaSuspension::Paused(20)), None));
-    }
+/// True if so many nodes failing together, out of `total`, suspend healing.
+#[must_use]
+pub const fn is_storm(unresponsive: usize, total: usize) -> bool {
+    unresponsive > 1 && unresponsive * STORM_DIVISOR > total
 }

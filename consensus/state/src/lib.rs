@@ -39,15 +39,20 @@ pub mod failover_history;
 pub mod failure_detector;
 pub mod feature_level;
 pub mod ha_settings;
+mod healing_suspension;
 pub mod hotplug_ports;
 mod id_names;
 pub mod invariant;
+pub mod job;
 pub mod limits;
 pub mod node;
+pub mod notifications;
 pub mod operation;
 pub mod outage_event_dedup;
 pub mod placement;
+pub mod rebuild;
 mod refusal;
+pub mod settings;
 pub mod smbios_uuid;
 pub mod text_sanitizing;
 pub mod unprotected_time;
@@ -64,8 +69,8 @@ pub use apply::{
     quorum_recovery::QuorumRecovery,
 };
 pub use command::{
-    AccessCommand, AppliedEntry, ApplyOutcome, ChaosCommand, Command, JoinTokenRefusal, Proposal, Refusal, VmCommand,
-    VolumeCommand,
+    AccessCommand, AppliedEntry, ApplyOutcome, ChaosCommand, Command, JoinTokenRefusal, NotifyCommand, Proposal,
+    Refusal, VmCommand, VolumeCommand,
 };
 pub use pollux_wire::{frozen_reason_texts, id};
 

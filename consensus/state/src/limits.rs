@@ -132,5 +132,28 @@ pub const DRAIN_EXEMPT_MAX: usize = 64;
 /// Longest time for which users can pause automatic restarts, in milliseconds: one day.
 pub const HA_OVERRIDE_MS_MAX: u64 = 86_400_000;
 
+/// Delay before a lost replica is rebuilt, in milliseconds: from a daemon's restart to 30 days.
+pub const REBUILD_AFTER_MS: core::ops::RangeInclusive<u64> = 10_000..=30 * 86_400_000;
+/// Running rebuilds. They leave most of [`OPERATIONS_MAX`] to users.
+pub const REBUILDS_MAX: usize = 64;
+/// Length of the reason for an automatic operation, in bytes. Longer ones are cut.
+pub const TRIGGER_MAX: usize = 256;
+
+/// Imports and exports under way in the cluster.
+pub const JOBS_MAX: usize = 256;
+/// Length of the request of one, in bytes.
+pub const JOB_REQUEST_MAX: usize = 16 << 10;
+/// Daemons that may start one. It may be the cause of their crashes.
+pub const JOB_ATTEMPTS_MAX: u32 = 3;
+
+/// Notification channels.
+pub const CHANNELS_MAX: usize = 8;
+/// Recipients of one mail channel.
+pub const RECIPIENTS_MAX: usize = 8;
+/// Length of an address, a URL or a password of a channel, in bytes.
+pub const NOTIFY_ADDRESS_MAX: usize = 1024;
+/// Problems whose end is awaited. Further ones are reported when there is room.
+pub const OPEN_PROBLEMS_MAX: usize = 256;
+
 /// Minimum run time of a QEMU that exited unexpectedly for its start to count as successful, in milliseconds.
 pub const STEADY_RUN_MS: u64 = 60_000;

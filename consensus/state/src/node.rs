@@ -7,12 +7,14 @@ use alloc::{
 };
 use core::net::SocketAddr;
 
+pub use pollux_wire::links::{LINKS_MAX, LinkPurpose, NodeLink};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     UnixMs,
     id::{Incarnation, NodeId, OpId, VmId},
     limits::HOST_INFO_MAX,
+    vm::VmSpec,
 };
 
 /// A member of the cluster.
@@ -43,6 +45,29 @@ pub struct Node {
     /// True if it only votes: it has neither VMs nor volumes, and never the cluster's CA key.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub witness: bool,
+    /// Its failure domain. Nodes without one are taken to fail independently of all others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    /// Its bridges whose uplink is down, or came back too recently to be trusted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost_uplinks: BTreeSet<String>,
+    /// Its additional network links, by number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<u8, NodeLink>,
+}
+
+impl Node {
+    /// True if both nodes would be lost with one rack.
+    #[must_use]
+    pub fn shares_rack_with(&self, other: &Self) -> bool {
+        self.rack.is_some() && self.rack == other.rack
+    }
+
+    /// The first bridge of such a VM that has lost its uplink here.
+    #[must_use]
+    pub fn lost_uplink_of<'a>(&self, spec: &'a VmSpec) -> Option<&'a str> {
+        spec.nics.iter().map(|nic| nic.bridge.as_str()).find(|bridge| self.lost_uplinks.contains(*bridge))
+    }
 }
 
 /// A user's request to drain a node.
@@ -58,6 +83,9 @@ pub struct DrainSpec {
     /// Not a user's request: the leader reports that the deadline of this operation has passed. Never stored.
     #[serde(default)]
     pub over: Option<OpId>,
+    /// True if the replicas in its pools migrate away, too.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub replicas: bool,
 }
 
 /// A node that is being drained, or has been.
@@ -157,6 +185,20 @@ impl HostTscInfo {
 }
 
 impl HostCapabilities {
+    /// The version of its QEMU: 10.0 for `10.0.2 (Debian 1:10.0.2+ds-2)`.
+    #[must_use]
+    pub fn qemu_version(&self) -> Option<(u32, u32)> {
+        let mut numbers = self.qemu.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+        Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+    }
+
+    /// True if its QEMU can load a guest that the QEMU of `other` has saved.
+    #[must_use]
+    pub fn loads_state_of(&self, other: &Self) -> bool {
+        self.qemu == other.qemu
+            || self.qemu_version().zip(other.qemu_version()).is_some_and(|(own, other)| own >= other)
+    }
+
     /// Records whether the host holds the cluster's CA key.
     #[must_use]
     pub fn with_ca_key(mut self, held: bool) -> Self {

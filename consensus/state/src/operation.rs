@@ -1,4 +1,4 @@
-//! Long-running operations: migrations and drains.
+//! Long-running operations: migrations, rebuilds, drains and balancing.
 
 use alloc::string::String;
 
@@ -27,6 +27,9 @@ pub struct Operation {
     pub begun: Option<UnixMs>,
     /// The time and the result, once it has ended.
     pub ended: Option<(UnixMs, OperationResult)>,
+    /// The reason why the cluster started it; `None` if a user did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trigger: Option<String>,
 }
 
 impl OperationResult {
@@ -34,7 +37,12 @@ impl OperationResult {
     #[must_use]
     pub fn is_done(&self) -> bool {
         match self {
-            Self::Succeeded(_) | Self::VolumeMoved(_) | Self::Relocated | Self::Emptied => true,
+            Self::Succeeded(_)
+            | Self::VolumeMoved(_)
+            | Self::Relocated
+            | Self::Emptied
+            | Self::Rebuilt
+            | Self::Balanced => true,
             Self::Failed { .. } | Self::Cancelled => false,
         }
     }
@@ -58,7 +66,8 @@ impl Operation {
     pub fn subject(&self) -> &str {
         match &self.kind {
             OperationKind::Migrate { vm_name, .. } => vm_name,
-            OperationKind::MoveVolume { volume_name, .. } => volume_name,
+            OperationKind::MoveVolume { volume_name, .. } | OperationKind::Rebuild { volume_name, .. } => volume_name,
+            OperationKind::Balance => "",
             OperationKind::Drain { node_name, .. } => node_name,
         }
     }
@@ -116,6 +125,25 @@ pub enum OperationKind {
         /// Its name, kept in case the node is removed.
         node_name: String,
     },
+    /// A lost replica of a volume is replaced: see [`crate::rebuild`].
+    Rebuild {
+        /// The volume.
+        volume: VolumeId,
+        /// Its name, kept in case the volume is deleted.
+        volume_name: String,
+        /// The lost replica; `None`: it had already been removed.
+        from: Option<ReplicaId>,
+        /// The node of the lost replica.
+        from_node: Option<NodeId>,
+        /// The new replica.
+        to: ReplicaId,
+        /// The location of the lost replica, as `NODE:POOL`; empty without one.
+        from_place: String,
+        /// The location of the new replica, as `NODE:POOL`.
+        to_place: String,
+    },
+    /// The hosts are balanced: VMs migrate, in separate operations.
+    Balance,
 }
 
 impl OperationKind {
@@ -125,8 +153,14 @@ impl OperationKind {
         match self {
             Self::Migrate { options, .. } => options.bandwidth,
             Self::MoveVolume { bandwidth, .. } => *bandwidth,
-            Self::Drain { .. } => None,
+            Self::Drain { .. } | Self::Rebuild { .. } | Self::Balance => None,
         }
+    }
+
+    /// The VM and its target, if this is a VM migration.
+    #[must_use]
+    pub const fn vm_migration(&self) -> Option<(VmId, NodeId)> {
+        if let Self::Migrate { vm, to, .. } = self { Some((*vm, *to)) } else { None }
     }
 }
 
@@ -176,6 +210,10 @@ pub enum OperationResult {
     Relocated,
     /// The node has no VMs left except those that may stay.
     Emptied,
+    /// The new replica is in sync.
+    Rebuilt,
+    /// No further migration would help.
+    Balanced,
 }
 
 /// Measurements of copying a replica, reported by the volume's writer with the comparison of the digests.
@@ -230,4 +268,17 @@ pub struct MigrationPauseBreakdown {
     pub load_us: u32,
     /// From loaded and committed to the guest running.
     pub resume_us: u32,
+}
+
+/// A rebuild in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rebuild {
+    /// The operation.
+    pub op: OpId,
+    /// The volume.
+    pub volume: VolumeId,
+    /// The lost replica, while it exists.
+    pub from: Option<ReplicaId>,
+    /// The new replica.
+    pub to: ReplicaId,
 }

@@ -1,11 +1,11 @@
-//! Failed hosts and lost quorums, as far as events have recorded them. No decision depends on this: it only keeps several
-//! observers from recording the same thing twice.
+//! Failed hosts and lost quorums, as far as events have recorded them. This keeps several observers from recording
+//! the same thing twice, and tells the nodes which hosts to count on for maintenance. No right to act depends on it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
+use crate::{UnixMs, id::NodeId};
 
 /// A change in node or quorum availability that a node has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,9 @@ pub enum NodeOrQuorumChange {
 pub struct OutageEventDedup {
     /// The nodes whose last event says that they are down.
     pub down: BTreeSet<NodeId>,
+    /// The time at which each of them went down.
+    #[serde(default)]
+    pub down_since: BTreeMap<NodeId, UnixMs>,
     /// The entry by which each node last went down.
     pub(crate) went_down: BTreeMap<NodeId, u64>,
     /// The entry that last recorded a restored quorum.

@@ -6,6 +6,7 @@
 //! that the next one takes it into account.
 
 mod compatibility;
+mod racks;
 mod secondaries;
 
 use alloc::{
@@ -21,11 +22,11 @@ use crate::{
     ClusterState,
     id::{Incarnation, NodeId, VmId},
     node::Node,
-    operation::OperationKind,
     vm::{AffinityRules, DesiredVmState, Nic, Vm, VmSpec},
 };
 
 pub use compatibility::live_blockers;
+pub use racks::RackRisk;
 pub use secondaries::{candidate_has_replicas, secondary_candidates};
 
 /// vCPUs per host CPU at which the host counts as full: most guests are idle most of the time.
@@ -34,8 +35,6 @@ const VCPUS_PER_CPU: u64 = 4;
 const HOST_RESERVED_MIB: u64 = 512;
 /// Memory that QEMU needs for each guest beyond the guest's own, in MiB.
 const QEMU_OVERHEAD_MIB: u64 = 128;
-/// Nodes whose shares of allocated memory differ by less than this, in percent, count as balanced.
-const BALANCE_TOLERANCE_PERCENT: u64 = 10;
 
 /// The kinds of reasons why a VM cannot be on a node. The API uses their names in lower case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -144,12 +143,7 @@ impl<'a> VmScheduler<'a> {
         let mut locations = BTreeMap::new();
         let (mut apart, mut together) = (BTreeMap::new(), BTreeMap::new());
         let waiting = state.operations.values().filter(|operation| operation.is_queued());
-        let mut destination: BTreeMap<VmId, NodeId> = waiting
-            .filter_map(|operation| match operation.kind {
-                OperationKind::Migrate { vm, to, .. } => Some((vm, to)),
-                OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
-            })
-            .collect();
+        let mut destination: BTreeMap<VmId, NodeId> = waiting.filter_map(|it| it.kind.vm_migration()).collect();
         for vm in state.vms.values() {
             let location = vm.phase.owner().map_or(vm.home, |owner| owner.node);
             locations.insert(vm.id, location);
@@ -240,8 +234,8 @@ impl<'a> VmScheduler<'a> {
         guest.id.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| self.state.swaps_roles(vm, node))
     }
 
-    /// The best node for `guest`: its secondary, then the one with most of its volumes, then the one with the most free
-    /// memory and CPUs.
+    /// The best node for `guest`: its secondary, then one where it stays protected, then the one with most of its volumes, then one in a suitable rack,
+    /// then the one with the most free memory and CPUs.
     #[must_use]
     pub fn best_node(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<NodeId> {
         self.ranked(guest, except).into_iter().next()
@@ -259,7 +253,15 @@ impl<'a> VmScheduler<'a> {
             .filter(|node| self.blockers(guest, node).is_empty())
             .map(|node| {
                 let full = self.allocated_percent(node).max(self.cpu_percent(node));
-                let order = (!self.swaps_roles(guest, node.id), self.volumes_elsewhere(guest.spec, node.id), full);
+                let (swaps, remote) = (self.swaps_roles(guest, node.id), self.volumes_elsewhere(guest.spec, node.id));
+                let vm = guest.id.and_then(|vm| self.state.vms.get(&vm)).filter(|vm| vm.has_synced_secondary());
+                let order = (
+                    !swaps,
+                    vm.is_some_and(|vm| !self.state.stays_protected(vm, node.id)),
+                    remote,
+                    self.rack_conflicts(guest, node),
+                    full,
+                );
                 (missing_capabilities(guest.spec, node), !unseals(node), order, node.id)
             })
             .collect();
@@ -275,9 +277,11 @@ impl<'a> VmScheduler<'a> {
         ranked
     }
 
-    fn live_blockers(&self, vm: &Vm, from: NodeId, to: NodeId) -> Vec<PlacementBlocker> {
+    /// The differences between two hosts that block a live migration of `vm`.
+    #[must_use]
+    pub fn live_blockers(&self, vm: &Vm, from: NodeId, to: NodeId) -> Vec<PlacementBlocker> {
         let (from, to) = (self.state.nodes.get(&from), self.state.nodes.get(&to));
-        from.zip(to).map(|(from, to)| live_blockers(&vm.spec, from, to)).unwrap_or_default()
+        from.zip(to).map(|(from, to)| live_blockers(self.state, &vm.spec, from, to)).unwrap_or_default()
     }
 
     /// Counts `vm` on `to` from here on.
@@ -298,12 +302,22 @@ impl<'a> VmScheduler<'a> {
     /// Where the protected VMs would go if `node` failed now, in the order of [`by_priority`].
     #[must_use]
     pub fn plan_failover(&self, node: NodeId) -> FailoverPlan {
+        self.plan_failover_of(&[node].into())
+    }
+
+    /// The same for several nodes that fail together.
+    fn plan_failover_of(&self, nodes: &BTreeSet<NodeId>) -> FailoverPlan {
         let mut simulated = self.clone();
-        simulated.unresponsive.insert(node);
+        simulated.unresponsive.extend(nodes);
         let mut loss = FailoverPlan::default();
-        let runs = |vm: &&Vm| vm.phase.owner().map_or(vm.home, |owner| owner.node) == node;
-        for vm in by_priority(self.state.vms.values().filter(runs).filter(|vm| must_survive(vm))) {
+        let host = |vm: &Vm| vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        for vm in by_priority(self.state.vms.values().filter(|vm| nodes.contains(&host(vm)) && must_survive(vm))) {
+            let node = host(vm);
             let secondary = vm.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary.node);
+            if secondary.is_some_and(|secondary| nodes.contains(&secondary)) {
+                loss.down.push((vm.id, "its secondary would be lost, too".into()));
+                continue;
+            }
             if let Some(to) = secondary.or_else(|| simulated.best_node(vm.into(), Some(node))) {
                 // The memory of a secondary's copy is already counted.
                 if secondary.is_none() {
@@ -340,44 +354,10 @@ impl<'a> VmScheduler<'a> {
         first.map_or_else(|| "there is no other node".into(), |blocker| blocker.message)
     }
 
-    /// A limited number of live migrations that even out the nodes' shares of allocated memory.
+    /// The node on which `vm` runs or starts, after the assignments so far.
     #[must_use]
-    pub fn balance(&self, max: usize) -> Vec<PlannedMigration> {
-        let (mut simulated, mut steps) = (self.clone(), Vec::new());
-        while steps.len() < max {
-            let Some(step) = simulated.next_step(&steps) else { break };
-            let Some(vm) = self.state.vms.get(&step.vm) else { break };
-            simulated.assign(vm, step.to);
-            steps.push(step);
-        }
-        steps
-    }
-
-    /// The most useful migration: from the fullest node that has one, and only if it narrows the gap between the two
-    /// nodes.
-    fn next_step(&self, planned: &[PlannedMigration]) -> Option<PlannedMigration> {
-        let healthy =
-            |node: &&Node| node.incarnation != Incarnation::default() && !self.unresponsive.contains(&node.id);
-        let mut nodes: Vec<&Node> = self.state.nodes.values().filter(healthy).collect();
-        nodes.sort_by_key(|node| (core::cmp::Reverse(self.allocated_percent(node)), node.id));
-        nodes.iter().find_map(|from| {
-            let here = |vm: &&Vm| vm.phase.owner().is_some() && self.locations.get(&vm.id) == Some(&from.id);
-            let settled = |vm: &&Vm| !self.destination.contains_key(&vm.id) && vm.desired == DesiredVmState::Running;
-            let unmoved = |vm: &&Vm| planned.iter().all(|step| step.vm != vm.id);
-            let vms = self.state.vms.values().filter(here).filter(settled).filter(unmoved);
-            vms.filter_map(|vm| {
-                let needs = needed_mib(&vm.spec);
-                let of = |node: &Node, mib: u64| 100 * mib / capacity_mib(node).max(1);
-                let to = self.state.nodes.get(self.ranked_live(vm, from.id).first()?)?;
-                let (full, free) = (self.allocated_percent(from), self.allocated_percent(to));
-                let left = full.saturating_sub(of(from, needs));
-                let gap = left.abs_diff(free + of(to, needs));
-                let better = gap + BALANCE_TOLERANCE_PERCENT <= full.saturating_sub(free);
-                better.then_some((gap, PlannedMigration { vm: vm.id, from: from.id, to: to.id }))
-            })
-            .min_by_key(|(gap, step)| (*gap, step.vm))
-            .map(|(_, step)| step)
-        })
+    pub fn location(&self, vm: VmId) -> Option<NodeId> {
+        self.locations.get(&vm).copied()
     }
 
     /// Unallocated memory of `node`, in MiB.
@@ -441,7 +421,8 @@ fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
     let few = node.facts.processors > 0 && node.facts.processors < spec.vcpus;
     let no_firmware = spec.firmware().is_some() && facts.firmware(spec.secure_boot).is_none();
     let no_tpm = spec.tpm().is_some() && !facts.has_tpm();
-    nics + usize::from(few) + usize::from(no_firmware) + usize::from(no_tpm)
+    let cut_off = node.lost_uplink_of(spec).is_some();
+    nics + usize::from(cut_off) + usize::from(few) + usize::from(no_firmware) + usize::from(no_tpm)
 }
 
 /// True if users want the VM back when its node is lost.
@@ -449,12 +430,15 @@ fn must_survive(vm: &Vm) -> bool {
     vm.protection != crate::vm::Protection::None && vm.desired == DesiredVmState::Running
 }
 
-fn needed_mib(spec: &VmSpec) -> u64 {
+/// The memory that a VM takes on its host, in MiB.
+#[must_use]
+pub fn needed_mib(spec: &VmSpec) -> u64 {
     spec.memory_mib + QEMU_OVERHEAD_MIB
 }
 
-/// Memory of a host, in MiB. A host that does not report it counts as having enough.
-fn capacity_mib(node: &Node) -> u64 {
+/// Memory of a host for guests, in MiB. A host that does not report it counts as having enough.
+#[must_use]
+pub fn capacity_mib(node: &Node) -> u64 {
     match node.facts.memory_mib {
         0 => u64::MAX / 200,
         all => all.saturating_sub(HOST_RESERVED_MIB),

@@ -30,6 +30,9 @@ pub enum Refusal {
     /// No such user.
     #[error("there is no user {0}; see `pollux user list`")]
     NoSuchUser(String),
+    /// There is no notification channel of this name.
+    #[error("there is no notification channel {0}")]
+    NoSuchChannel(String),
     /// The name is taken.
     #[error("the name {0} is taken; choose another")]
     NameTaken(String),

@@ -20,12 +20,15 @@ mod migrations;
 mod mixed_versions;
 mod negative_controls;
 mod node_removal;
+mod notifications;
 mod outage_event_dedup;
 mod ownership;
 mod pair_member_replacement;
 mod pools_and_volumes;
 mod property;
 mod quorum_recovery;
+mod racks;
+mod rebuilds;
 mod reconfigure;
 mod replicas;
 mod scheduler;
@@ -47,15 +50,17 @@ use alloc::{
 
 use self::fixture::*;
 use crate::{
-    AccessCommand, ApplyOutcome, ApplySafetyChecks, ChaosCommand, ClusterState, Command, LogEntryPosition, Proposal,
-    Refusal, VmCommand, VolumeCommand,
+    AccessCommand, ApplyOutcome, ApplySafetyChecks, ChaosCommand, ClusterState, Command, LogEntryPosition,
+    NotifyCommand, Proposal, Refusal, VmCommand, VolumeCommand,
     access::AccessRole,
     chaos::FaultKind,
     command::{ReplicaDigestComparison, VolumeRollback},
     feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     node::{DrainSpec, HostCapabilities},
+    notifications::{NotifyTarget, Secret},
     operation::{OperationResult, VolumeMigratingWithVm},
+    settings::RebuildPolicy,
     vm::{
         AffinityRules, AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Nic,
         Protection, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec, VmSpecChange, VmStopCause,

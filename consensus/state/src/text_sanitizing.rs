@@ -15,7 +15,8 @@ pub fn sanitize(text: &str) -> String {
 }
 
 /// At most `max` bytes of `text`, without control characters.
-pub(crate) fn clip(text: &str, max: usize) -> String {
+#[must_use]
+pub fn clip(text: &str, max: usize) -> String {
     let mut kept = String::new();
     for letter in text.chars() {
         let letter = if letter.is_control() { ' ' } else { letter };
@@ -34,8 +35,22 @@ pub(crate) fn size(bytes: u64) -> String {
     whole.map_or_else(|| format!("{bytes} bytes"), |(shift, unit)| format!("{} {unit}", bytes >> shift))
 }
 
+/// A time in milliseconds, rounded up to whole seconds, in at most two units: `45 s`, `9 min 30 s`, `2 days`.
+#[must_use]
+pub fn duration(ms: u64) -> String {
+    let seconds = ms.div_ceil(1_000);
+    let parts =
+        [(seconds / 86_400, "days"), (seconds / 3_600 % 24, "h"), (seconds / 60 % 60, "min"), (seconds % 60, "s")];
+    let leading = parts.into_iter().skip_while(|(count, unit)| *count == 0 && *unit != "s").take(2);
+    let shown = leading.enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
+    let words =
+        shown.map(|(_, part)| if part == (1, "days") { "1 day".into() } else { format!("{} {}", part.0, part.1) });
+    words.collect::<Vec<String>>().join(" ")
+}
+
 /// `a`, `a and b`, or `a, b, c and 7 more`; empty for an empty list.
-pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+#[must_use]
+pub fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.into_iter().collect();
     match names.as_slice() {
         [] | [_] => names.concat(),
@@ -46,7 +61,13 @@ pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{clip, list, size};
+    use super::{clip, duration, list, size};
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        let texts = [0, 1, 45_000, 570_000, 3_600_000, 3_601_000, 90_061_000, 172_800_000].map(duration);
+        assert_eq!(texts, ["0 s", "1 s", "45 s", "9 min 30 s", "1 h", "1 h", "1 day 1 h", "2 days"]);
+    }
 
     #[test]
     fn clip_respects_char_boundaries() {

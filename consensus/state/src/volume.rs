@@ -85,6 +85,16 @@ pub struct Volume {
     /// Its last rollback to an epoch, together with other volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<ReplicaRewindDecision>,
+    /// Replicas that it should have in addition to these, such as those of removed nodes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub missing_replicas: u8,
+    /// Replicas that a comparison found not to be all equal. Only an operator can know which is right.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub mismatched: BTreeSet<ReplicaId>,
+}
+
+fn is_zero(count: &u8) -> bool {
+    *count == 0
 }
 
 /// The decision to roll a replica back to the last epoch of its VM (safety rule 13).
@@ -129,6 +139,9 @@ pub struct Replica {
     /// It was added empty and has never been in sync: it holds part of the volume at best.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub filling: bool,
+    /// The time since which it is out of sync or has failed, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub degraded_since: Option<UnixMs>,
 }
 
 /// A node's right to work on a volume while no VM runs with it.
@@ -221,7 +234,7 @@ impl Replica {
     /// An empty replica that its node has not created yet.
     #[must_use]
     pub fn pending(pool: PoolId) -> Self {
-        Self { pool, made: false, failed: None, copies: None, filling: false }
+        Self { pool, made: false, failed: None, copies: None, filling: false, degraded_since: None }
     }
 
     /// True if its node has created it and reported no failure.
@@ -242,6 +255,20 @@ impl Volume {
     #[must_use]
     pub fn rewound_replica(&self) -> Option<ReplicaId> {
         self.rewind.as_ref().filter(|rewind| !rewind.ahead.is_empty()).map(|rewind| rewind.replica)
+    }
+
+    /// True if its replicas are known to differ.
+    #[must_use]
+    pub fn has_mismatch(&self) -> bool {
+        !self.mismatched.is_empty()
+    }
+
+    /// Forgets a difference once at most one of the replicas concerned is left.
+    pub(crate) fn forget_removed_replicas(&mut self) {
+        self.mismatched.retain(|id| self.replicas.contains_key(id));
+        if self.mismatched.len() < 2 {
+            self.mismatched.clear();
+        }
     }
 
     /// Size of each replica, in bytes: whole blocks, so the guest may see less of the last one.
@@ -284,6 +311,7 @@ impl Volume {
     /// The only place that changes the set. It raises the version, so proposals that name an earlier one are refused.
     pub(crate) fn change_set(&mut self, change: impl FnOnce(&mut BTreeSet<ReplicaId>)) -> u64 {
         change(&mut self.set);
+        self.forget_removed_replicas();
         self.version = self.version.saturating_add(1);
         if let Some(first) = self.set.first().filter(|_| !self.set.contains(&self.authority)) {
             self.authority = *first;

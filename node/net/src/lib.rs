@@ -53,5 +53,5 @@ pub use nic_port_task::{
 pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use qemu_tap_wire::{NicPortQemuEndpoint, QemuTapWireSetupError};
 pub use tap::{Tap, TapCreateError, tap_name};
-pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans};
+pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans, connected_bridges};
 pub use vlans::VlanConfig;

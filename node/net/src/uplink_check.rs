@@ -4,7 +4,7 @@
 //! guest migrated there would lose its network without any error. So both hosts of a migration are checked, and any
 //! loss is reported beforehand.
 
-use std::io;
+use std::{collections::BTreeMap, io};
 
 use crate::{
     netlink::{self, BridgeSettings, NetInterfaceInfo, PortVlans},
@@ -90,11 +90,36 @@ pub fn check_vlans(bridge: &str, vlans: &VlanConfig) -> io::Result<Option<VlanPr
 
 /// A bridge's settings and uplinks.
 fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInterfaceInfo>)>> {
-    let mut links = netlink::links()?;
+    let links = netlink::links()?;
     let itself = links.iter().find(|link| link.name == bridge && link.is_bridge());
     let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
-    links.retain(|link| link.master == Some(index) && !tap::is_guest_tap(link));
-    Ok(Some((settings, links)))
+    Ok(Some((settings, uplinks(&links, index).cloned().collect())))
+}
+
+/// The ports of a bridge that lead out of the host. A veth or TAP may do so in a container or through a VPN, but more
+/// often leads to a container or another hypervisor's guest: it counts only if there is no other port, and never under
+/// the names that their runtimes choose.
+fn uplinks(links: &[NetInterfaceInfo], bridge: u32) -> impl Iterator<Item = &NetInterfaceInfo> {
+    const LOCAL_PREFIXES: [&str; 2] = ["veth", "vnet"];
+    let is_virtual = |link: &NetInterfaceInfo| matches!(link.kind.as_deref(), Some("veth" | "tun"));
+    let ports = links.iter().filter(move |link| link.master == Some(bridge) && !tap::is_guest_tap(link));
+    let has_other = ports.clone().any(|link| !is_virtual(link));
+    ports.filter(move |link| {
+        !is_virtual(link) || !(has_other || LOCAL_PREFIXES.iter().any(|it| link.name.starts_with(it)))
+    })
+}
+
+/// For each bridge that has uplinks, whether one of them is connected.
+///
+/// # Errors
+/// If the kernel does not answer.
+pub fn connected_bridges() -> io::Result<BTreeMap<String, bool>> {
+    let links = netlink::links()?;
+    let state = |bridge: &NetInterfaceInfo| {
+        let connected = uplinks(&links, bridge.index).map(|port| bridge.up && port.up && port.carrier).max()?;
+        Some((bridge.name.clone(), connected))
+    };
+    Ok(links.iter().filter(|link| link.is_bridge()).filter_map(state).collect())
 }
 
 fn names(ports: &[NetInterfaceInfo]) -> String {

@@ -24,6 +24,26 @@ fn bridge_needs_a_connected_uplink() {
 }
 
 #[test]
+fn port_of_a_container_is_no_uplink() {
+    in_namespace(|| async {
+        let connected = || pollux_net::connected_bridges().unwrap().get(BRIDGE).copied();
+        let add_veth = |name: &str| {
+            ip(&["link", "add", name, "master", BRIDGE, "up", "type", "veth", "peer", "name", &format!("{name}-in")]);
+            ip(&["link", "set", &format!("{name}-in"), "up"]);
+        };
+        add_veth("veth1a2b");
+        assert_eq!(connected(), None);
+        add_veth("box");
+        wait_until("the only other port counts", || connected() == Some(true)).await;
+
+        ip(&["link", "add", "wire", "type", "veth", "peer", "name", "switch"]);
+        ip(&["link", "add", "nic", "link", "wire", "master", BRIDGE, "up", "type", "macvlan"]);
+        assert_eq!(connected(), Some(false));
+        assert_eq!(uplink_problem(), Some(UplinkProblem::NoLink { bridge: BRIDGE.into(), ports: "nic".into() }));
+    });
+}
+
+#[test]
 fn a_forward_policy_of_drop_is_found_unless_a_rule_accepts_the_bridge() {
     const SWITCH: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
     in_namespace(|| async {

@@ -23,6 +23,7 @@ mod outage_phases;
 mod probe_process;
 mod qemu_checkpoint_cost;
 mod restart_daemon;
+mod self_healing;
 mod snapshot;
 mod spurious_failover;
 mod storage_move;
@@ -71,6 +72,8 @@ enum BenchSubcommand {
     Restart(ha_restart::HaRestartBenchOptions),
     /// Repeatedly restarts the daemon of a VM's host, and measures the outage for its clients.
     RestartDaemon(restart_daemon::DaemonRestartBenchOptions),
+    /// Fails links and uplinks under a protected VM, and compares a rebuild with a storage migration.
+    Healing(self_healing::HealingBenchOptions),
     /// Watches a lockstep VM on busy hosts without failures, and counts changes of its pair: there must be none.
     Steady(spurious_failover::SpuriousFailoverOptions),
 }
@@ -157,6 +160,10 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         }
         BenchSubcommand::RestartDaemon(options) => {
             BenchReport::plain(&restart_daemon::run(workspace, &options)?, restart_daemon::table)
+        }
+        BenchSubcommand::Healing(options) => {
+            let rows = self_healing::run(&BenchTestbed::with_links(workspace, 2)?, &options)?;
+            BenchReport::new(&rows, self_healing::table(&rows), self_healing::verdicts(&rows))
         }
         BenchSubcommand::Steady(options) => {
             let result = spurious_failover::run(testbed()?, &options)?;

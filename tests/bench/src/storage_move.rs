@@ -8,6 +8,7 @@ mod host_write_baseline;
 mod image;
 mod pollux_volume_move;
 mod qemu_block_mirror;
+mod rebuild;
 mod stats;
 
 use std::{
@@ -19,8 +20,11 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
 
-pub(crate) use self::stats::{table, verdicts};
 use self::{host_write_baseline::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
+pub(crate) use self::{
+    rebuild::compare_rebuild,
+    stats::{table, verdicts},
+};
 use crate::{
     comparison::{CompetitorComparison, POLLUX},
     testbed::BenchTestbed,
@@ -151,7 +155,8 @@ fn measure(testbed: &BenchTestbed, mut guest: Box<dyn BenchDiskMigrator + '_>, r
     let total = started.elapsed();
     let disk_stats = GuestDiskStats::parse(&request("DISK")?)?;
     let traffic = meter.finish();
-    let wire_bytes = if guest.uses_network() { traffic?.bytes } else { 0 };
+    // The meter watches only the first link.
+    let wire_bytes = if guest.uses_network() && testbed.links == 1 { traffic?.bytes } else { 0 };
 
     ensure!(disk_stats.errors == 0 && disk_stats.writes > idle.writes, "the guest could not write: {disk_stats:?}");
     request(&format!("DISK /dev/vda {BLOCKS} 0"))?;

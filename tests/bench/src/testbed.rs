@@ -114,16 +114,22 @@ pub(crate) struct BenchTestbed {
     pub(crate) runtime: Handle,
     /// Guests run a guest agent.
     pub(crate) with_agent: bool,
+    /// Links between the nodes.
+    pub(crate) links: u8,
 }
 
 impl BenchTestbed {
     pub(crate) fn set_up(workspace: &BenchWorkspace) -> Result<Self> {
+        Self::with_links(workspace, 1)
+    }
+
+    pub(crate) fn with_links(workspace: &BenchWorkspace, links: u8) -> Result<Self> {
         let BenchWorkspace { lab, files, programs, runtime } = workspace.clone();
         let daemon = LabDaemonProgram::Pollux(programs.pollux.clone());
-        let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
+        let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, links, daemon, dir: None })?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
-        Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true })
+        Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true, links })
     }
 
     pub(crate) fn nodes(&self) -> [&LabNamespaceHost; 3] {

@@ -16,13 +16,16 @@ const POOL: &str = "bench";
 /// The memory of a guest that does little, in MiB.
 pub(crate) const MEMORY_MIB: u32 = 256;
 
-/// Creates a pool on each of these nodes.
+/// Creates a pool on each of these nodes that has none.
 pub(crate) fn create_pools<'a>(
     testbed: &BenchTestbed,
     nodes: impl IntoIterator<Item = &'a LabNamespaceHost>,
 ) -> Result<()> {
     for node in nodes {
         let directory = testbed.files.join(format!("pool-{}", node.name()));
+        if directory.exists() {
+            continue;
+        }
         fs::create_dir(&directory)?;
         testbed.pollux_on(node, &["pool", "add", POOL, &directory.to_string_lossy()])?;
     }

@@ -32,8 +32,10 @@ vm: state wire
 replication: failpoints link memory state vm wire
 agent: api cgroup disk failpoints image link memory net qemu replication state vm volume wire
 pools: agent disk failpoints link mirror raft replication state volume wire
-leader: raft state wire
-daemon: agent api auth cloud-init disk failpoints http image leader link net pools qemu raft replication state state-dir vm vnc volume wire
+healing: state
+leader: healing raft state wire
+notify: api state
+daemon: agent api auth cloud-init disk failpoints healing http image leader link net notify pools qemu raft replication state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire

@@ -15,7 +15,7 @@ use std::{
 
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use parking_lot::Mutex;
-use pollux_sim::{SimFailure, chaos, cluster, protocol, volume};
+use pollux_sim::{SimFailure, chaos, cluster, healing, protocol, volume};
 use pollux_state::ApplySafetyChecks;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -68,6 +68,11 @@ fn chaos_mutant(defect: String, settings: chaos::ChaosSimSettings) -> Mutant {
     Mutant { simulation: "chaos", defect, seeds: chaos::ChaosSimNegativeControl::SEEDS, run }
 }
 
+fn healing_mutant(defect: String, settings: healing::HealingSimSettings) -> Mutant {
+    let run = Box::new(move |seed| healing::run(seed, &settings).err());
+    Mutant { simulation: "healing", defect, seeds: healing::HealingNegativeControl::SEEDS, run }
+}
+
 fn cluster_mutant(control: cluster::ClusterSimNegativeControl) -> Mutant {
     let faults = cluster::ClusterSimNegativeControl::FAULT_TIME;
     let settings = cluster::ClusterSimSettings { faults, control: Some(control), ..Default::default() };
@@ -91,6 +96,14 @@ fn mutants() -> Vec<Mutant> {
     for control in chaos::ChaosSimNegativeControl::value_variants() {
         let settings = chaos::ChaosSimSettings { control: Some(*control), ..Default::default() };
         all.push(chaos_mutant(control.name(), settings));
+    }
+    let rules = Some(ApplySafetyChecks::without_rebuild_wait());
+    all.push(healing_mutant("no-rebuild-wait".to_owned(), healing::HealingSimSettings { rules, ..Default::default() }));
+    for control in healing::HealingNegativeControl::value_variants() {
+        all.push(healing_mutant(
+            control.name(),
+            healing::HealingSimSettings { control: Some(*control), ..Default::default() },
+        ));
     }
     all.extend(cluster::ClusterSimNegativeControl::value_variants().iter().copied().map(cluster_mutant));
     all

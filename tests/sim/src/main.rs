@@ -10,7 +10,7 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, placement_bench,
+    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, healing, placement_bench,
     protocol::{self, ProtocolNegativeControl, ProtocolSimSettings},
     volume,
 };
@@ -44,6 +44,8 @@ enum SimulatorSubcommand {
     Cluster(ClusterSimArgs),
     /// Fault injection: real state machine, model clocks, users and network.
     Chaos(ChaosSimArgs),
+    /// Replica rebuilds: real planner and state machine, model hosts, pools and writers.
+    Healing(HealingSimArgs),
     /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
     Places(PlacementSimArgs),
 }
@@ -128,6 +130,15 @@ struct ChaosSimArgs {
     control: Option<chaos::ChaosSimNegativeControl>,
 }
 
+#[derive(Args)]
+struct HealingSimArgs {
+    #[command(flatten)]
+    seeds: SeedSweepArgs,
+    /// Enable a deliberate defect, to check that it is detected.
+    #[arg(long)]
+    control: Option<healing::HealingNegativeControl>,
+}
+
 fn main() -> ExitCode {
     let cli = SimulatorCli::parse();
     let good = match cli.simulation {
@@ -135,12 +146,14 @@ fn main() -> ExitCode {
         Some(SimulatorSubcommand::Volume(args)) => simulate_volume(&args),
         Some(SimulatorSubcommand::Cluster(args)) => simulate_cluster(&args),
         Some(SimulatorSubcommand::Chaos(args)) => simulate_chaos(&args),
+        Some(SimulatorSubcommand::Healing(args)) => simulate_healing(&args),
         Some(SimulatorSubcommand::Places(args)) => measure_placement(args),
         None => {
             let seeds =
                 SeedSweepArgs { seeds: cli.seeds, from: cli.from, time: None, seed: None, trace: false, json: false };
             let protocol = ProtocolSimArgs { seeds, steps: ProtocolSimSettings::default().steps, control: None };
             let chaos = ChaosSimArgs { seeds, control: None };
+            let healing = HealingSimArgs { seeds, control: None };
             let volume = VolumeSimArgs { seeds, steps: volume::VolumeSimSettings::default().steps, control: None };
             let seeds = SeedSweepArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
             let seconds = cluster::ClusterSimSettings::default().faults.as_secs();
@@ -149,6 +162,7 @@ fn main() -> ExitCode {
             simulate_protocol(&protocol)
                 & simulate_volume(&volume)
                 & simulate_chaos(&chaos)
+                & simulate_healing(&healing)
                 & simulate_cluster(&cluster)
         }
     };
@@ -182,6 +196,13 @@ fn simulate_chaos(args: &ChaosSimArgs) -> bool {
     let settings = chaos::ChaosSimSettings { control, print: seeds.trace, ..Default::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("chaos", seeds, enough, |seed| chaos::run(seed, &settings))
+}
+
+fn simulate_healing(args: &HealingSimArgs) -> bool {
+    let HealingSimArgs { seeds, control } = *args;
+    let settings = healing::HealingSimSettings { control, rules: None, print: seeds.trace };
+    let enough = control.is_none().then_some(MILESTONES_AFTER);
+    simulate("healing", seeds, enough, |seed| healing::run(seed, &settings))
 }
 
 fn simulate_cluster(args: &ClusterSimArgs) -> bool {

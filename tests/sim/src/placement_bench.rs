@@ -97,6 +97,9 @@ fn host(id: NodeId) -> Node {
         labels: BTreeSet::new(),
         drain: None,
         witness: false,
+        rack: None,
+        lost_uplinks: Default::default(),
+        links: Default::default(),
     }
 }
 
@@ -148,6 +151,8 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         incomplete: false,
         serial: None,
         rewind: None,
+        missing_replicas: 0,
+        mismatched: Default::default(),
         snapshot: None,
     }
 }

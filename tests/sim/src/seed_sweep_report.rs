@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{FaultHits, SimFailure, chaos, cluster, protocol, volume};
+use crate::{FaultHits, SimFailure, chaos, cluster, healing, protocol, volume};
 
 /// Counts of a simulation, of one run or of many.
 pub trait SimCoverageCounts: Default + Debug + Send {
@@ -74,4 +74,10 @@ macro_rules! counts {
     )*};
 }
 
-counts!(protocol::ProtocolSimOutcome, volume::VolumeSimOutcome, cluster::ClusterSimOutcome, chaos::ChaosSimOutcome);
+counts!(
+    protocol::ProtocolSimOutcome,
+    volume::VolumeSimOutcome,
+    cluster::ClusterSimOutcome,
+    chaos::ChaosSimOutcome,
+    healing::HealingSimOutcome
+);

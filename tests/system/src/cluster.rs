@@ -61,6 +61,20 @@ impl TestCluster {
         cluster
     }
 
+    /// Starts a cluster whose nodes have a second link.
+    ///
+    /// # Panics
+    /// If it does not come up.
+    #[track_caller]
+    #[must_use]
+    pub fn start_with_two_links(nodes: u8) -> Self {
+        let cluster = Self::build(&Self::current_binary(), nodes, None, |config| {
+            Lab::up(&LabConfig { links: 2, ..config.clone() })
+        });
+        cluster.wait_healthy();
+        cluster
+    }
+
     /// Creates hosts with empty state directories under `dir`, without starting their daemons.
     ///
     /// # Panics
@@ -74,7 +88,7 @@ impl TestCluster {
     #[track_caller]
     fn build(pollux: &Path, nodes: u8, dir: Option<PathBuf>, make: fn(&LabConfig) -> Result<Lab, LabError>) -> Self {
         let image = TestGuestBootFiles::build();
-        let lab = TempLab::create(pollux, nodes, dir, make);
+        let lab = TempLab::create(pollux, nodes, 1, dir, make);
         let lab = lab.unwrap_or_else(|error| panic!("the lab does not come up: {error:#}"));
         daemon_stack_dumps::print_on_sigterm(lab.name().clone());
         let nodes = (1..=nodes).map(|number| format!("n{number}")).collect();

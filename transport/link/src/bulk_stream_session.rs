@@ -42,7 +42,7 @@ impl QuicEndpoint {
         let until = Instant::now() + deadline;
         let mut lost = PeerLinkStreamError::Closed;
         for _ in 0..2 {
-            let connection = dial::connection(self.shared(), to, TrafficClass::Bulk, until)
+            let connection = dial::connection(self.shared(), to, self.connection_key(node, TrafficClass::Bulk), until)
                 .await
                 .map_err(|source| PeerSessionOpenError::Dial { node, kind, source })?;
             let opening = framing::request_header(RpcStreamKind::Session, kind, &header, until);

@@ -1,4 +1,4 @@
-//! Outgoing connections: one per peer and class, opened on demand, cached, and reopened after a loss. Callers share an
+//! Outgoing connections: one per peer, class and home link, opened on demand, cached, and reopened after a loss. Callers share an
 //! attempt. It runs on an endpoint task, so that a caller with a short deadline does not keep restarting it.
 //!
 //! ```text
@@ -10,7 +10,12 @@
 //!       └───────────── Backoff                Dialling <┘
 //! ```
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use pollux_wire::{handshake::PeerHandshakeHello, id::NodeId};
 use serde::Serialize;
@@ -69,6 +74,14 @@ pub struct QuicPathStats {
     pub mtu_bytes: u16,
 }
 
+/// Identifies an outgoing connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct ConnectionKey {
+    pub(crate) node: NodeId,
+    pub(crate) class: TrafficClass,
+    pub(crate) home: u8,
+}
+
 type DialOutcome = Option<Result<quinn::Connection, DialError>>;
 
 /// The state of the connection to one peer in one class.
@@ -88,13 +101,13 @@ enum NextDialAction {
 pub(crate) async fn connection(
     shared: &Arc<EndpointState>,
     to: &PeerAddress,
-    class: TrafficClass,
+    key: ConnectionKey,
     until: Instant,
 ) -> Result<quinn::Connection, DialError> {
     let now = shared.moved.lock().get(&to.address).copied();
     let to = &PeerAddress { address: now.unwrap_or(to.address), ..*to };
     loop {
-        match step(shared, to, class)? {
+        match step(shared, to, key)? {
             NextDialAction::Use(connection) => return Ok(connection),
             NextDialAction::Join(mut outcome) => {
                 let finished = timeout_at(until, outcome.wait_for(Option::is_some)).await;
@@ -114,12 +127,12 @@ pub(crate) async fn connection(
     }
 }
 
-fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<NextDialAction, DialError> {
+fn step(shared: &Arc<EndpointState>, to: &PeerAddress, key: ConnectionKey) -> Result<NextDialAction, DialError> {
     if shared.stop.is_cancelled() {
         return Err(DialError::Closing);
     }
     let mut peers = shared.peers.lock();
-    let failures = match peers.get(&(to.node, class)) {
+    let failures = match peers.get(&key) {
         Some(DialState::Open(connection)) if connection.close_reason().is_none() => {
             return Ok(NextDialAction::Use(connection.clone()));
         }
@@ -129,38 +142,38 @@ fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> R
         }
         Some(DialState::Backoff { failures, address, .. }) if *address == to.address => *failures,
         Some(DialState::Open(_) | DialState::Backoff { .. }) => 0,
-        None if peers.len() >= shared.limits.peers * 2 => {
+        None if is_full(&peers, key.node, shared.limits.peers) => {
             return Err(DialError::TooManyPeers { max: shared.limits.peers });
         }
         None => 0,
     };
     let (sender, outcome) = watch::channel(None);
-    peers.insert((to.node, class), DialState::Dialling { outcome: outcome.clone(), failures });
+    peers.insert(key, DialState::Dialling { outcome: outcome.clone(), failures });
     drop(peers);
-    shared.tasks.spawn(attempt(shared.clone(), *to, class, sender));
+    shared.tasks.spawn(attempt(shared.clone(), *to, key, sender));
     Ok(NextDialAction::Join(outcome))
 }
 
-async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, class: TrafficClass, sender: watch::Sender<DialOutcome>) {
-    let waited = quic_config::dial_timeout(class);
+async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, key: ConnectionKey, sender: watch::Sender<DialOutcome>) {
+    let waited = quic_config::dial_timeout(key.class);
     let result = tokio::select! {
         () = shared.stop.cancelled() => return,
-        result = timeout(waited, open(&shared, &to, class)) => {
+        result = timeout(waited, open(&shared, &to, key)) => {
             result.unwrap_or(Err(DialError::Unreachable { address: to.address, waited }))
         }
     };
-    record_attempt(&shared, &to, class, &result);
+    record_attempt(&shared, &to, key, &result);
     sender.send_replace(Some(result));
 }
 
 fn record_attempt(
     shared: &EndpointState,
     to: &PeerAddress,
-    class: TrafficClass,
+    key: ConnectionKey,
     result: &Result<quinn::Connection, DialError>,
 ) {
     let mut peers = shared.peers.lock();
-    let Some(state) = peers.get_mut(&(to.node, class)) else { return }; // Forgotten meanwhile.
+    let Some(state) = peers.get_mut(&key) else { return }; // Forgotten meanwhile.
     match result {
         Ok(connection) => {
             shared.counters.connections_dialled.increment();
@@ -172,11 +185,16 @@ fn record_attempt(
                 DialState::Dialling { failures, .. } => failures.saturating_add(1),
                 DialState::Open(_) | DialState::Backoff { .. } => 1,
             };
-            tracing::debug!(node = %to.node, address = %to.address, ?class, failures, %error, "could not connect");
-            let until = Instant::now() + backoff(class, failures);
+            tracing::debug!(node = %to.node, address = %to.address, ?key, failures, %error, "could not connect");
+            let until = Instant::now() + backoff(key.class, failures);
             *state = DialState::Backoff { failures, until, address: to.address, last: error.clone() };
         }
     }
+}
+
+/// True if `node` would be one peer too many.
+fn is_full(connections: &HashMap<ConnectionKey, DialState>, node: NodeId, peers_max: usize) -> bool {
+    connections.keys().map(|key| key.node).chain([node]).collect::<HashSet<_>>().len() > peers_max
 }
 
 fn backoff(class: TrafficClass, failures: u32) -> Duration {
@@ -187,7 +205,11 @@ fn backoff(class: TrafficClass, failures: u32) -> Duration {
     BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(max)
 }
 
-async fn open(shared: &EndpointState, to: &PeerAddress, class: TrafficClass) -> Result<quinn::Connection, DialError> {
+async fn open(
+    shared: &EndpointState,
+    to: &PeerAddress,
+    ConnectionKey { class, home, .. }: ConnectionKey,
+) -> Result<quinn::Connection, DialError> {
     let identity = &shared.identity;
     let record = RejectionSlot::default();
     let destination =
@@ -200,7 +222,11 @@ async fn open(shared: &EndpointState, to: &PeerAddress, class: TrafficClass) -> 
     let connection = shared
         .quinn()
         .ok_or(DialError::Closing)?
-        .connect_with(config, to.address, &server_name(identity.cluster(), to.node))
+        .connect_with(
+            config,
+            shared.links.quic_address(to.node, home, to.address),
+            &server_name(identity.cluster(), to.node),
+        )
         .map_err(|error| broken(error.to_string()))?
         .await
         .map_err(|error| classify_error(&error, &destination))?;
@@ -226,15 +252,15 @@ pub(crate) fn verified_claims(connection: &quinn::Connection) -> Option<Certific
     CertificateClaims::read(chain.first()?).ok()
 }
 
-pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
+pub(crate) fn path_stats(shared: &EndpointState, key: ConnectionKey) -> Option<QuicPathStats> {
     let peers = shared.peers.lock();
-    let Some(DialState::Open(connection)) = peers.get(&(node, class)) else { return None };
+    let Some(DialState::Open(connection)) = peers.get(&key) else { return None };
     if connection.close_reason().is_some() {
         return None;
     }
     let stats = connection.stats();
     Some(QuicPathStats {
-        address: canonical(connection.remote_address()),
+        address: shared.links.real_address(connection.remote_address()),
         rtt_us: u64::try_from(stats.path.rtt.as_micros()).unwrap_or(u64::MAX),
         sent_bytes: stats.udp_tx.bytes,
         received_bytes: stats.udp_rx.bytes,
@@ -248,16 +274,11 @@ pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficCla
 
 pub(crate) fn forget(shared: &EndpointState, node: NodeId) {
     let mut peers = shared.peers.lock();
-    for class in [TrafficClass::Consensus, TrafficClass::Bulk] {
-        if let Some(DialState::Open(connection)) = peers.remove(&(node, class)) {
+    for (_, state) in peers.extract_if(|key, _| key.node == node) {
+        if let DialState::Open(connection) = state {
             connection.close(0_u32.into(), b"forgotten");
         }
     }
-}
-
-/// The plain form of an IPv4 address, even if it came through a dual-stack socket.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The endpoint: one UDP socket with its connections and tasks. A single tracker has all tasks, quinn's own included,
+//! The endpoint: its sockets with its connections and tasks. A single tracker has all tasks, quinn's own included,
 //! so that closing waits for all of them.
 
 use std::{
@@ -11,9 +11,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_wire::{VERSION, id::NodeId, limits};
+use pollux_wire::{VERSION, id::NodeId, limits, links::LinkPurpose};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
-use rustix::net::sockopt;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -26,6 +25,7 @@ use crate::{
     identity::NodeTlsIdentity,
     listener,
     log_limiter::PeerLogLimiter,
+    multilink::{LinkRouter, MultiLinkSocket, NodeAddresses, open_socket},
     quic_config,
     service_trait::{PeerRequestHandler, TrafficClass},
     simulated_socket,
@@ -34,9 +34,6 @@ use crate::{
 
 /// Time limit for notifying peers of the close and for all tasks to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Size of the socket's buffer in each direction, in bytes. The usual 208 KiB overflow before a busy host gets round to
-/// reading.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The limits of an endpoint.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +56,7 @@ impl Default for QuicEndpointLimits {
     fn default() -> Self {
         Self {
             peers: 256,
-            connections: 512,
+            connections: 1_280,
             handshakes: 64,
             joins: 8,
             calls_per_connection: limits::CALLS_PER_CONNECTION_MAX,
@@ -99,6 +96,8 @@ impl QuicEndpointOptions {
 #[derive(Clone)]
 pub struct QuicEndpoint {
     handle: Arc<QuicEndpointCloseGuard>,
+    /// Selects the link of bulk connections.
+    purpose: LinkPurpose,
 }
 
 /// Closes the endpoint with the last clone. The endpoint's own tasks hold [`EndpointState`], not this.
@@ -114,7 +113,8 @@ pub(crate) struct EndpointState {
     pub(crate) tls: TlsConfigs,
     pub(crate) counters: Arc<AtomicCounters>,
     pub(crate) service: Arc<dyn PeerRequestHandler>,
-    pub(crate) peers: Mutex<HashMap<(NodeId, TrafficClass), dial::DialState>>,
+    pub(crate) peers: Mutex<HashMap<dial::ConnectionKey, dial::DialState>>,
+    pub(crate) links: Arc<LinkRouter>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
     pub(crate) closing: EndpointClosingFlag,
@@ -147,9 +147,12 @@ impl QuicEndpoint {
         let runtime: Arc<dyn Runtime> = Arc::new(TaskTrackingQuinnRuntime { tasks: tasks.clone() });
         let seed = socket.as_ref().map(|socket| socket.seed);
         let socket = match socket {
-            Some(simulated) => simulated.socket,
-            None => open_socket(address).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(at)?,
+            Some(simulated) => MultiLinkSocket::new(simulated.socket, None),
+            None => open_socket(address, false)
+                .and_then(|main| MultiLinkSocket::new(runtime.wrap_udp_socket(main.try_clone()?)?, Some(main))),
         };
+        let socket = socket.map_err(at)?;
+        let (links, socket): (_, Arc<dyn AsyncUdpSocket>) = (socket.router(), Arc::new(socket));
         let local = socket.local_addr().map_err(at)?;
         let faults = Arc::new(LinkFaultInjector::new(&socket));
         let quinn = quinn::Endpoint::new_with_abstract_socket(
@@ -167,6 +170,7 @@ impl QuicEndpoint {
             counters,
             service,
             peers: Mutex::default(),
+            links: links.clone(),
             tasks,
             stop: CancellationToken::new(),
             closing,
@@ -177,7 +181,34 @@ impl QuicEndpoint {
             quinn: Mutex::new(Some(quinn.clone())),
         });
         shared.tasks.spawn(listener::accept(shared.clone(), quinn));
-        Ok(Self { handle: Arc::new(QuicEndpointCloseGuard { shared }) })
+        shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(links.probe()));
+        Ok(Self { handle: Arc::new(QuicEndpointCloseGuard { shared }), purpose: LinkPurpose::Consensus })
+    }
+
+    /// The same endpoint, whose bulk calls and sessions prefer the link for this purpose.
+    #[must_use]
+    pub fn for_purpose(&self, purpose: LinkPurpose) -> Self {
+        Self { handle: self.handle.clone(), purpose }
+    }
+
+    /// Sets the addresses of all nodes, and listens on this node's links. Open sessions keep their links.
+    ///
+    /// # Errors
+    /// An address cannot be bound. Everything else has taken effect, and another call tries again.
+    pub fn set_links(&self, nodes: &BTreeMap<NodeId, NodeAddresses>) -> Result<(), EndpointBindError> {
+        self.shared().links.set_links(self.identity().node(), nodes)
+    }
+
+    /// The links on which a peer does not respond, although it does on another.
+    #[must_use]
+    pub fn failed_links(&self) -> Vec<(NodeId, u8)> {
+        self.shared().links.failed_links()
+    }
+
+    /// The connection that a call or session would use now.
+    pub(crate) fn connection_key(&self, node: NodeId, class: TrafficClass) -> dial::ConnectionKey {
+        let purpose = if class == TrafficClass::Bulk { self.purpose } else { LinkPurpose::Consensus };
+        dial::ConnectionKey { node, class, home: self.shared().links.home(node, purpose) }
     }
 
     /// The address on which it listens.
@@ -201,7 +232,7 @@ impl QuicEndpoint {
     /// Statistics of the connection to a peer. `None` if this node has not opened one.
     #[must_use]
     pub fn path_stats(&self, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
-        dial::path_stats(self.shared(), node, class)
+        dial::path_stats(self.shared(), self.connection_key(node, class))
     }
 
     /// Drops the new addresses of moved peers, once every node knows them.
@@ -218,7 +249,7 @@ impl QuicEndpoint {
     /// Injects a fault into the traffic with some peers, until a deadline. Replaces any earlier fault.
     pub fn inject_fault(&self, fault: LinkFault) {
         let shared = self.shared();
-        let delivering = shared.faults.begin(fault);
+        let delivering = shared.faults.begin(LinkFault { peers: shared.links.with_aliases(&fault.peers), ..fault });
         shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(delivering));
     }
 
@@ -272,19 +303,6 @@ impl EndpointState {
         self.peers.lock().clear();
         quinn
     }
-}
-
-fn open_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = std::net::UdpSocket::bind(address)?;
-    // The forced variants exceed the system's maximum and need privileges. Otherwise the maximum applies, which is
-    // slower but still correct.
-    let receive = sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES));
-    let send = sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_BYTES);
-    if let Err(error) = receive.and(send) {
-        tracing::debug!(%error, "the socket keeps the system's buffer sizes");
-    }
-    Ok(socket)
 }
 
 /// The tokio runtime, with all of quinn's tasks under the endpoint's tracker.

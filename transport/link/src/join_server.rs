@@ -14,7 +14,6 @@ use pollux_wire::{
 use tokio::time::timeout;
 
 use crate::{
-    dial::canonical,
     endpoint::EndpointState,
     framing::{self, RpcResponse},
     service_trait::RpcErrorReply,
@@ -31,7 +30,7 @@ const _: () = assert!(JOIN_BYTES_MAX <= EncodedSizeLimit::Small.bytes());
 
 /// Handles the single join of a connection.
 pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection) {
-    let from = canonical(connection.remote_address());
+    let from = shared.links.real_address(connection.remote_address());
     match timeout(JOIN_TIMEOUT, exchange(shared, connection)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%from, %error, "a join was interrupted"),
@@ -82,7 +81,7 @@ async fn read(
 }
 
 async fn decide(shared: &EndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
-    let from = canonical(connection.remote_address());
+    let from = shared.links.real_address(connection.remote_address());
     let name = request.name.clone();
     match shared.service.join(from, request).await {
         Ok(reply) => match cbor_record::encode(&reply, EncodedSizeLimit::Small) {

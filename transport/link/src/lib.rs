@@ -1,7 +1,7 @@
 //! Communication between nodes: QUIC with mutual TLS from the cluster's own authority. The only package that uses
 //! quinn.
 //!
-//! An [`QuicEndpoint`] is one UDP socket with the connections that this node opened, those that its peers opened, and the
+//! An [`QuicEndpoint`] is a UDP socket for each link, with the connections that this node opened, those that its peers opened, and the
 //! tasks that serve them. The daemon binds one when it starts and closes it when it ends. Calls and sessions to peers
 //! go through it; calls, sessions and joins from peers reach the daemon through the [`PeerRequestHandler`]. A verified certificate
 //! identifies each peer. Each call has a deadline and each message a size limit; each refusal is an error for the peer
@@ -37,6 +37,7 @@ mod join_server;
 mod join_token;
 mod listener;
 mod log_limiter;
+mod multilink;
 mod node_key_pair;
 mod peer_role;
 mod quic_config;
@@ -59,9 +60,11 @@ pub use error::{
 pub use fault_injection::{LinkFault, LinkFaultDirection, LinkFaultKind};
 pub use identity::{IDENTITY_FILE, NodeIdentityError, NodeTlsIdentity};
 pub use join_client::{ClusterJoinError, JoinedNode, join};
+pub use multilink::NodeAddresses;
 pub use node_key_pair::{NodeKeyPair, NodeKeyPairError, csr_public_key};
 pub use peer_role::{AllowedPeerRoles, PeerMembershipRole};
 pub use pollux_wire::join::{JoinReply, JoinRequest};
+pub use pollux_wire::links::LinkPurpose;
 pub use service_trait::{PeerRequestHandler, RpcErrorReply, TrafficClass, VerifiedPeer};
 
 pub use join_token::{JoinToken, JoinTokenParseError};

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::{
-    dial::{canonical, verified_claims},
+    dial::verified_claims,
     dial_errors::{HandshakeCloseReason, classify_close},
     endpoint::EndpointState,
     hello::{self, ExpectedPeer},
@@ -34,7 +34,7 @@ pub(crate) async fn accept(shared: Arc<EndpointState>, quinn: quinn::Endpoint) {
             incoming = quinn.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
-        let from = canonical(incoming.remote_address());
+        let from = shared.links.real_address(incoming.remote_address());
         let permits = (handshakes.clone().try_acquire_owned(), connections.clone().try_acquire_owned());
         let (Ok(handshake), Ok(connection)) = permits else {
             shared.counters.busy.increment();
@@ -72,7 +72,7 @@ async fn serve(
     handshake: OwnedSemaphorePermit,
     joins: Arc<Semaphore>,
 ) {
-    let from = canonical(connecting.remote_address());
+    let from = shared.links.real_address(connecting.remote_address());
     let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
@@ -135,7 +135,7 @@ fn identify(shared: &EndpointState, connection: &quinn::Connection) -> Option<Ex
         tracing::warn!(from = %connection.remote_address(), "refused a connection without a node's certificate");
         return None;
     };
-    let address = canonical(connection.remote_address());
+    let address = shared.links.real_address(connection.remote_address());
     Some(ExpectedPeer::Peer(VerifiedPeer { node: claims.node, role: claims.role, address }))
 }
 

@@ -66,7 +66,7 @@ impl QuicEndpoint {
     ) -> Result<(SendStream, RecvStream), RpcNotSentReason> {
         let mut lost = None;
         for _ in 0..2 {
-            let connection = dial::connection(self.shared(), to, class, until).await?;
+            let connection = dial::connection(self.shared(), to, self.connection_key(to.node, class), until).await?;
             let opening = framing::request_header(RpcStreamKind::Call, method, &body, until);
             match timeout_at(until, request(&connection, opening, body.clone())).await {
                 Ok(Ok(streams)) => return Ok(streams),

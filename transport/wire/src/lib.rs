@@ -32,6 +32,7 @@ pub mod id;
 pub mod join;
 pub mod join_token;
 pub mod limits;
+pub mod links;
 pub mod page;
 pub mod rpc_error_codes;
 pub mod rpc_headers;

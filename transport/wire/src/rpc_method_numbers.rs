@@ -25,6 +25,8 @@ pub const PRE_VOTE: u16 = 9;
 pub const LOG_LOST: u16 = 10;
 /// Consensus: a request for a lease for some guests.
 pub const LEASE: u16 = 11;
+/// Consensus: committed entries, for a node that cannot write its log.
+pub const COMMITTED: u16 = 12;
 
 /// The numbers of consensus calls.
 pub const CONSENSUS: core::ops::RangeInclusive<u16> = 1..=31;

@@ -61,6 +61,11 @@ impl RaftLogStore {
         *self.last.lock() = last;
     }
 
+    /// The first entries of a range, as many as fit into one message.
+    pub(crate) async fn read_some(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, StorageError> {
+        self.read(range, REPLICATION_BYTES_MAX).await
+    }
+
     async fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let decode_failed = |error| codec_failed("decoding log entries", error);
         let range: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());

@@ -48,6 +48,23 @@ async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_with_failed_log_reads_and_proposes_but_makes_no_quorum() {
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
+    cluster.disk(1).set_full(true);
+    write(&cluster, 2, 41).await;
+    wait_for_log_health(&cluster, 1, true).await;
+
+    let applied = cluster.node(1).propose(token(42, NodeId(1)), LONG).await.unwrap();
+    assert!(cluster.node(1).linearizable(LONG).await.unwrap() >= applied.index);
+    cluster.node(2).linearizable(LONG).await.unwrap();
+    let [own, other] = [1, 2].map(|node| cluster.node(node).watch().borrow().state.clone());
+    assert_eq!(own, other);
+
+    cluster.disk(3).set_full(true);
+    assert!(cluster.node(1).propose(token(43, NodeId(1)), LONG).await.is_err(), "only one disk has the entry");
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_rejoins_without_stale_views_once_space_is_free() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.add_token(1, 41).await;

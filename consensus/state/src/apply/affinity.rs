@@ -90,11 +90,15 @@ fn check_labels(labels: &BTreeSet<String>) -> Result<(), Refusal> {
     if labels.len() > AFFINITY_ENTRIES_MAX {
         return Err(Refusal::invalid("label", format!("there are more than {AFFINITY_ENTRIES_MAX}")));
     }
-    let fits = |label: &str| {
-        let allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/".contains(letter);
-        (1..=NAME_MAX).contains(&label.len()) && label.chars().all(allowed)
-    };
-    let Some(bad) = labels.iter().find(|label| !fits(label)) else { return Ok(()) };
-    let reason = format!("{:?} is not valid: use 1 to {NAME_MAX} letters, digits and any of - _ . : /", sanitize(bad));
-    Err(Refusal::invalid("label", reason))
+    labels.iter().try_for_each(|label| check_label("label", label))
+}
+
+pub(super) fn check_label(field: &'static str, label: &str) -> Result<(), Refusal> {
+    let allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/".contains(letter);
+    if (1..=NAME_MAX).contains(&label.len()) && label.chars().all(allowed) {
+        return Ok(());
+    }
+    let reason =
+        format!("{:?} is not valid: use 1 to {NAME_MAX} letters, digits and any of - _ . : /", sanitize(label));
+    Err(Refusal::invalid(field, reason))
 }

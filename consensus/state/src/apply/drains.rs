@@ -14,8 +14,9 @@ use crate::{
     limits::DRAIN_EXEMPT_MAX,
     node::{DrainSpec, NodeDrain},
     operation::{Operation, OperationKind, OperationResult},
-    text_sanitizing::sanitize,
+    text_sanitizing::{list, sanitize},
     vm::{DesiredVmState, Vm},
+    volume::Volume,
 };
 
 impl ClusterState {
@@ -31,6 +32,14 @@ impl ClusterState {
             let stays = drain.is_some_and(|drain| drain.spec.without.contains(&vm.id));
             (moves || has_copy || vm.is_on(node)) && !stays
         })
+    }
+
+    /// The volumes with a replica on a node whose drain takes replicas along.
+    pub fn volumes_blocking_drain(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        let takes_replicas =
+            self.nodes.get(&node).and_then(|node| node.drain.as_ref()).is_some_and(|it| it.spec.replicas);
+        let volumes = takes_replicas.then(|| self.volumes.values()).into_iter().flatten();
+        volumes.filter(move |volume| volume.replicas.keys().any(|id| self.node_of_replica(volume, *id) == Some(node)))
     }
 
     /// The pair of `vm` that its owner should end so that a new one can form: a user wants the secondary elsewhere, or
@@ -69,6 +78,9 @@ impl LogEntryApplier<'_> {
         }
         if request.without.len() > DRAIN_EXEMPT_MAX {
             return Err(Refusal::invalid("without", format!("at most {DRAIN_EXEMPT_MAX} VMs")));
+        }
+        if request.replicas && !request.without.is_empty() {
+            return Err(Refusal::invalid("without", "VMs cannot stay on a node whose replicas leave"));
         }
         let request = DrainSpec { reason: sanitize(&request.reason), ..request.clone() };
         let text = match &*request.reason {
@@ -134,7 +146,12 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::Ended(op));
         }
         let left = names(self.state.vms_blocking_drain(node));
-        let reason = sanitize(&format!("timed out; remaining VMs: {left}"));
+        let volumes = list(self.state.volumes_blocking_drain(node).map(|volume| volume.name.as_str()));
+        let reason = sanitize(&match (&*left, &*volumes) {
+            (left, "") => format!("timed out; remaining VMs: {left}"),
+            ("", volumes) => format!("timed out; remaining volumes: {volumes}"),
+            (left, volumes) => format!("timed out; remaining VMs: {left}; remaining volumes: {volumes}"),
+        });
         let text = format!("{} was not drained: {reason}", self.node_name(node));
         self.end_operation(op, OperationResult::Failed { reason });
         self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
@@ -143,13 +160,15 @@ impl LogEntryApplier<'_> {
 
     /// Ends the drains of nodes that have only VMs left that may stay.
     pub(super) fn end_drains(&mut self) {
-        let running = |operation: &Operation| match &operation.kind {
-            OperationKind::Drain { node, .. } if operation.ended.is_none() => Some((operation.id, *node)),
-            OperationKind::Drain { .. } | OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } => None,
+        let running = |operation: &Operation| {
+            let OperationKind::Drain { node, .. } = operation.kind else { return None };
+            operation.ended.is_none().then_some((operation.id, node))
         };
         let running: Vec<(OpId, NodeId)> = self.state.operations.values().filter_map(running).collect();
         for (op, node) in running {
-            if self.state.vms_blocking_drain(node).next().is_some() {
+            if self.state.vms_blocking_drain(node).next().is_some()
+                || self.state.volumes_blocking_drain(node).next().is_some()
+            {
                 continue;
             }
             let stay = names(self.state.vms.values().filter(|vm| vm.is_on(node)));

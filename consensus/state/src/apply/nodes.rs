@@ -11,10 +11,11 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
     command::{ApplyOutcome, JoinTokenRefusal, Refusal},
-    feature_level::TOKEN_CLOCKS_SINCE,
+    feature_level::{HEALING_SINCE, TOKEN_CLOCKS_SINCE},
     id::{ClusterId, Incarnation, NodeId},
     limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
     node::{HostCapabilities, JoinTokenRecord, Node},
+    settings::{REBUILD_AFTER_MS_DEFAULT, RebuildPolicy},
     text_sanitizing::clip,
     validation::{check_address, check_name},
 };
@@ -150,6 +151,10 @@ impl LogEntryApplier<'_> {
         let text = format!("the daemon of {} started{again}{place}", node.name);
         self.event(EventSubject::node(id), text);
         self.raise_level();
+        let is_new_cluster = first && self.state.last_node == NodeId::default().next();
+        if is_new_cluster && self.state.level >= HEALING_SINCE {
+            self.state.settings.rebuild = RebuildPolicy::After(REBUILD_AFTER_MS_DEFAULT);
+        }
         Ok(ApplyOutcome::Incarnation(incarnation))
     }
 
@@ -174,6 +179,9 @@ impl LogEntryApplier<'_> {
             labels: BTreeSet::new(),
             drain: None,
             witness: false,
+            rack: None,
+            lost_uplinks: BTreeSet::new(),
+            links: Default::default(),
         };
         self.state.last_node = id;
         self.state.nodes.insert(id, node);

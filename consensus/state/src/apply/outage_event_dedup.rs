@@ -18,6 +18,7 @@ impl LogEntryApplier<'_> {
         let text = match what {
             NodeOrQuorumChange::Down(_) => known.down.insert(node).then(|| {
                 known.went_down.insert(node, self.position.index);
+                known.down_since.insert(node, self.proposal.at);
                 format!("node {name} is down: its heartbeats have stopped")
             }),
             NodeOrQuorumChange::Up(_) => known.down.remove(&node).then(|| format!("node {name} is up again")),
@@ -30,6 +31,7 @@ impl LogEntryApplier<'_> {
                 })
             }
         };
+        known.down_since.retain(|node, _| known.down.contains(node));
         if let Some(text) = text {
             self.event(EventSubject::node(node), text);
         }

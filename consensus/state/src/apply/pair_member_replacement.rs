@@ -28,11 +28,15 @@ use crate::{
 
 impl ClusterState {
     /// True if `vm` could migrate to `to` and keep a secondary. If `to` is its secondary, the owner must qualify for
-    /// that role.
+    /// that role. A secondary's QEMU must not be older than its primary's.
     #[must_use]
     pub fn stays_protected(&self, vm: &Vm, to: NodeId) -> bool {
         let (Some(owner), Some(secondary)) = vm.owner_and_secondary() else { return false };
         let has_one = to != secondary.node || self.unsynced_volume_on(&vm.spec, owner.node).is_none();
+        let next =
+            self.nodes.get(if to == secondary.node { &owner.node } else { &secondary.node }).zip(self.nodes.get(&to));
+        let can_load = next.is_some_and(|(secondary, primary)| secondary.facts.loads_state_of(&primary.facts));
+        let has_one = has_one && (can_load || self.level < crate::feature_level::HEALING_SINCE);
         self.level >= SUCCESSORS_SINCE && vm.protection == Protection::Lockstep && self.is_current(secondary) && has_one
     }
 
@@ -55,9 +59,14 @@ impl ClusterState {
         if self.loses_replica_on(vm, secondary.node) {
             return Some(ReplaceSecondaryReason::LosesReplica);
         }
+        let is_cut_off =
+            |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.lost_uplink_of(&vm.spec).is_some());
+        if is_cut_off(&secondary.node) && !is_cut_off(&owner.node) {
+            return Some(ReplaceSecondaryReason::LostUplink);
+        }
         vm.terms
             .second_node
-            .filter(|preferred| ![owner.node, secondary.node].contains(preferred))
+            .filter(|preferred| ![owner.node, secondary.node].contains(preferred) && !is_cut_off(preferred))
             .map(ReplaceSecondaryReason::Prefers)
     }
 
@@ -113,6 +122,8 @@ pub enum ReplaceSecondaryReason {
     Drained,
     /// A volume is migrating off its node. It must leave even without a successor.
     LosesReplica,
+    /// Its node has lost an uplink that the VM needs. It stays until another node can replace it.
+    LostUplink,
     /// A user prefers this node. The secondary stays until that node can replace it.
     Prefers(NodeId),
 }

@@ -110,7 +110,8 @@ impl LogEntryApplier<'_> {
     pub(super) fn remove_node_storage(&mut self, node: NodeId) -> usize {
         let (pools, name) = (self.pools_of(node), self.node_name(node));
         let mut migrations = alloc::vec::Vec::new();
-        let mut degraded = 0;
+        let affected = self.state.volumes.values().filter(|it| it.replicas.keys().any(|id| it.is_in(*id, &pools)));
+        let wanted: alloc::vec::Vec<_> = affected.map(|it| (it.id, self.state.wanted_replicas(it))).collect();
         for volume in self.state.volumes.values_mut() {
             if volume.holder.is_some_and(|hold| hold.owner.node == node) {
                 volume.bump_generation();
@@ -119,7 +120,6 @@ impl LogEntryApplier<'_> {
             if gone.is_empty() {
                 continue;
             }
-            degraded += 1;
             let ends = |moving: &&mut crate::volume::StorageMigration| {
                 gone.contains(&moving.from) || gone.contains(&moving.to)
             };
@@ -141,7 +141,8 @@ impl LogEntryApplier<'_> {
             self.end_operation(op, OperationResult::Failed { reason });
         }
         self.state.pools.retain(|id, _| !pools.contains(id));
-        degraded
+        wanted.iter().for_each(|(id, count)| self.keep_wanted_replicas(*id, *count));
+        wanted.len()
     }
 
     fn pools_of(&self, node: NodeId) -> BTreeSet<PoolId> {

@@ -80,7 +80,8 @@ impl ClusterState {
         // It refers to positions in the old log.
         state.availability = crate::outage_event_dedup::OutageEventDedup::default();
         let command = Command::SetHealing { healing: HaRestartOverrides::default() };
-        let proposal = Proposal { user: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
+        let proposal =
+            Proposal { user: None, trigger: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");
         let mut step =

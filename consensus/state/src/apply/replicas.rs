@@ -9,6 +9,7 @@ use alloc::{format, string::String};
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{ApplyOutcome, Refusal},
+    feature_level::HEALING_SINCE,
     frozen_reason_texts::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
@@ -25,6 +26,7 @@ impl LogEntryApplier<'_> {
         let again = known.made;
         let it = self.replica_mut(id, replica)?;
         (it.made, it.failed) = (true, None);
+        self.update_degraded_since(id, replica);
         let how = if again { "is healthy again" } else { "was created" };
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} {how}")
@@ -39,6 +41,7 @@ impl LogEntryApplier<'_> {
             return Ok(ApplyOutcome::Done);
         }
         self.replica_mut(id, replica)?.failed = Some(reason.clone());
+        self.update_degraded_since(id, replica);
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} cannot be used: {reason}")
         });
@@ -49,6 +52,8 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_at_version(id, version)?;
         self.check_new_replica(volume, pool)?;
         let replica = self.new_replica(id, pool)?;
+        let volume = self.volume_mut(id)?;
+        volume.missing_replicas = volume.missing_replicas.saturating_sub(1);
         self.replica_event(id, replica, |location, volume| format!("volume {volume} gets a replica in {location}"));
         Ok(ApplyOutcome::ReplicaAdded(replica))
     }
@@ -60,6 +65,7 @@ impl LogEntryApplier<'_> {
             let why = format!("operation {} is migrating that replica; wait for it to finish, or cancel it", moving.op);
             return Err(Refusal::volume(volume, why));
         }
+        self.check_not_rebuilding(volume, |rebuild| rebuild.to == replica)?;
         self.check_redundant(volume, replica)?;
         self.check_no_pending_copies(volume)?;
         self.replica_event(id, replica, |location, volume| {
@@ -104,6 +110,7 @@ impl LogEntryApplier<'_> {
             "{operator} declared the in-sync replicas of volume {} lost; the replica in {location} is used from now on",
             volume.name
         );
+        let wanted = self.state.wanted_replicas(volume);
         self.event(EventSubject::volume(id), text);
         let volume = self.volume_mut(id)?;
         if volume.holder.is_some() {
@@ -112,6 +119,8 @@ impl LogEntryApplier<'_> {
         }
         volume.replicas.retain(|id, _| *id == replica);
         let version = volume.change_set(|set| *set = [replica].into());
+        self.update_degraded_since(id, replica);
+        self.keep_wanted_replicas(id, wanted);
         Ok(ApplyOutcome::Set(version))
     }
 
@@ -134,6 +143,7 @@ impl LogEntryApplier<'_> {
         let version = self.volume_mut(id)?.change_set(|set| {
             set.remove(&replica);
         });
+        self.update_degraded_since(id, replica);
         if member {
             self.replica_event(id, replica, |location, volume| {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
@@ -168,6 +178,8 @@ impl LogEntryApplier<'_> {
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} is in sync")
         });
+        self.update_degraded_since(id, replica);
+        self.settle_rebuild(id, replica)?;
         Ok(ApplyOutcome::Set(version))
     }
 
@@ -228,12 +240,26 @@ impl LogEntryApplier<'_> {
     /// Adds a replica outside the set. The version rises, so that of two proposers that saw the same replicas one is
     /// refused.
     pub(super) fn new_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
-        let replica = self.state.last_replica.next();
-        let volume = self.volume_mut(id)?;
-        volume.replicas.insert(replica, Replica { filling: true, ..Replica::pending(pool) });
-        volume.change_set(|_| {});
-        self.state.last_replica = replica;
+        let replica = self.insert_replica(id, pool)?;
+        self.volume_mut(id)?.change_set(|_| {});
         Ok(replica)
+    }
+
+    /// The same, for a caller that raises the version.
+    pub(super) fn insert_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
+        let replica = self.state.last_replica.next();
+        self.volume_mut(id)?.replicas.insert(replica, Replica { filling: true, ..Replica::pending(pool) });
+        self.state.last_replica = replica;
+        self.update_degraded_since(id, replica);
+        Ok(replica)
+    }
+
+    /// Call this after a replica has failed, recovered, left the set or joined it.
+    pub(super) fn update_degraded_since(&mut self, id: VolumeId, replica: ReplicaId) {
+        let now = (self.state.level >= HEALING_SINCE).then_some(self.proposal.at);
+        let Some(Volume { replicas, set, .. }) = self.state.volumes.get_mut(&id) else { return };
+        let Some(it) = replicas.get_mut(&replica) else { return };
+        it.degraded_since = it.degraded_since.or(now).filter(|_| it.failed.is_some() || !set.contains(&replica));
     }
 
     /// A replica in one of the proposer's own pools.

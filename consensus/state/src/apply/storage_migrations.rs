@@ -56,6 +56,7 @@ impl LogEntryApplier<'_> {
     /// Checks that `from` is a replica of the volume and that no other migration is in progress.
     pub(super) fn check_migratable(&self, volume: &Volume, from: ReplicaId) -> Result<(), Refusal> {
         self.find_replica(volume, from)?;
+        self.check_not_rebuilding(volume, |rebuild| rebuild.to == from || rebuild.from == Some(from))?;
         let Some(moving) = &volume.moving else { return Ok(()) };
         let why = format!(
             "operation {} is already migrating one of its replicas; cancel that first, or wait for it",

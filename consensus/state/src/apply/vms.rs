@@ -111,6 +111,8 @@ impl LogEntryApplier<'_> {
         let (vm, vm_name, to) = match &operation.kind {
             OperationKind::Migrate { vm, vm_name, to, .. } => (*vm, vm_name.clone(), *to),
             OperationKind::MoveVolume { volume, .. } => return self.cancel_storage_migration(*volume, op),
+            OperationKind::Rebuild { .. } => return self.abort_rebuild(op, None),
+            OperationKind::Balance => return self.end_balance(op, OperationResult::Cancelled),
             OperationKind::Drain { node, .. } => {
                 let node = *node;
                 self.undrain(node, op);

@@ -57,9 +57,8 @@ impl LogEntryApplier<'_> {
             let why = format!("its replica in {location} does not exist yet; try again in a moment");
             return Err(Refusal::volume(volume, why));
         }
-        if let Some(hold) =
-            self.active_hold(volume).filter(|hold| purpose.is_preemptible() || !hold.purpose.is_preemptible())
-        {
+        let blocks = |hold: &OfflineVolumeHold| purpose.is_preemptible() || !hold.purpose.is_preemptible();
+        if let Some(hold) = volume.holder.filter(blocks).filter(|_| !self.state.is_unattended(volume)) {
             return Err(self.hold_refusal(volume, hold));
         }
 

@@ -135,23 +135,25 @@ impl LogEntryApplier<'_> {
             self.check_idle(volume)?;
             let of = usable_sources(snapshot, chosen)?;
             let elsewhere = |pool: &PoolId| of.iter().all(|(_, copied)| copied != pool);
-            let pools = volume.replicas.values().map(|replica| replica.pool).filter(elsewhere);
+            let replaced = self.state.rebuild_of(*id).and_then(|rebuild| rebuild.from);
+            let kept = volume.replicas.iter().filter(|(id, _)| Some(**id) != replaced);
+            let pools = kept.map(|(_, replica)| replica.pool).filter(elsewhere);
             let empty: Vec<PoolId> = pools.take(REPLICAS_MAX.saturating_sub(of.len())).collect();
             if plan.insert(*id, (of, empty, snapshot.size, snapshot.name.clone())).is_some() {
                 return Err(Refusal::volume(volume, "it cannot be rolled back to two snapshots"));
             }
         }
         for (id, (of, empty, size, to)) in plan {
-            let mut replicas = self.allocate_copies(&of);
+            let wanted = self.state.wanted_replicas(self.volume(id)?);
+            let replicas = self.allocate_copies(&of);
             let set: BTreeSet<ReplicaId> = replicas.keys().copied().collect();
-            for pool in empty {
-                replicas.insert(self.next_replica_id(), Replica { filling: true, ..Replica::pending(pool) });
-            }
             let volume = self.volume_mut(id)?;
             (volume.replicas, volume.size, volume.incomplete) = (replicas, size, false);
             volume.change_set(|of| *of = set);
             volume.bump_generation();
             let text = format!("volume {} was rolled back to {to}", volume.name);
+            empty.into_iter().try_for_each(|pool| self.insert_replica(id, pool).map(drop))?;
+            self.keep_wanted_replicas(id, wanted);
             self.event(EventSubject::volume(id), text);
         }
         Ok(ApplyOutcome::Done)

@@ -87,6 +87,8 @@ impl LogEntryApplier<'_> {
             incomplete: false,
             serial: None,
             rewind: None,
+            missing_replicas: 0,
+            mismatched: BTreeSet::new(),
             snapshot,
         };
         self.state.volumes.insert(id, volume);

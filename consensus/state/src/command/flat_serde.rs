@@ -11,7 +11,7 @@ use serde::{
 };
 use strum::VariantNames;
 
-use super::{AccessCommand, ChaosCommand, Command, VmCommand, VolumeCommand};
+use super::{AccessCommand, ChaosCommand, Command, NotifyCommand, VmCommand, VolumeCommand};
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -25,6 +25,9 @@ impl Serialize for Command {
             return command.serialize(serializer);
         }
         if let Self::Access(command) = self {
+            return command.serialize(serializer);
+        }
+        if let Self::Notify(command) = self {
             return command.serialize(serializer);
         }
         Self::serialize(self, serializer)
@@ -58,6 +61,8 @@ impl<'de> Visitor<'de> for CommandSerdeVisitor {
             ChaosCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Chaos)
         } else if in_group(AccessCommand::VARIANTS) {
             AccessCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Access)
+        } else if in_group(NotifyCommand::VARIANTS) {
+            NotifyCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Notify)
         } else {
             Command::deserialize(PreReadSerdeVariant { kind, content })
         }

@@ -229,6 +229,45 @@ pub enum VolumeCommand {
         /// The set's version as the proposer knows it.
         version: u64,
     },
+    /// Rebuild a lost replica in `pool`. The proposal's id becomes the operation's. Outcome:
+    /// [`super::ApplyOutcome::Accepted`].
+    BeginRebuild {
+        /// The volume.
+        volume: VolumeId,
+        /// The lost replica; `None`: one of [`crate::volume::Volume::missing_replicas`].
+        from: Option<ReplicaId>,
+        /// The pool that gets the new replica.
+        pool: PoolId,
+        /// The version of the set that the proposer saw.
+        version: u64,
+    },
+    /// The leader gives up a rebuild, and its new replica is removed.
+    AbortRebuild {
+        /// The operation.
+        op: OpId,
+        /// A human-readable reason.
+        reason: String,
+    },
+    /// Add replicas, and make the resulting number the one that the volume should have.
+    SetReplicaCount {
+        /// The volume.
+        volume: VolumeId,
+        /// The pools of the new replicas, if any.
+        pools: BTreeSet<PoolId>,
+        /// The version of the set that the user saw.
+        version: u64,
+    },
+    /// The writer reports the result of a scrub or a verification.
+    ReportMismatch {
+        /// The volume.
+        volume: VolumeId,
+        /// The volume's generation at which the writer writes.
+        generation: Generation,
+        /// The version of the set that was compared.
+        version: u64,
+        /// The replicas that are not all equal. Empty: all replicas of the set are equal throughout.
+        replicas: BTreeSet<ReplicaId>,
+    },
 }
 
 /// The result of comparing two replicas.
@@ -249,6 +288,7 @@ impl VolumeCommand {
             | Self::LeaveSet { volume, generation: expect, .. }
             | Self::JoinSet { volume, generation: expect, .. }
             | Self::Compared { volume, generation: expect, .. }
+            | Self::ReportMismatch { volume, generation: expect, .. }
             | Self::AttachVolume { volume, expect, .. }
             | Self::DetachVolume { volume, expect, .. }
             | Self::HoldVolume { volume, expect, .. }
@@ -265,6 +305,9 @@ impl VolumeCommand {
             | Self::AddReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::BeginVolumeMove { .. }
+            | Self::BeginRebuild { .. }
+            | Self::AbortRebuild { .. }
+            | Self::SetReplicaCount { .. }
             | Self::EndVolumeMove { .. } => None,
         }
     }

@@ -214,6 +214,22 @@ impl ClusterState {
                     require(its, rule, || id.to_string())?;
                     continue;
                 }
+                if let OperationKind::Rebuild { volume, to, .. } = operation.kind {
+                    let fills = self
+                        .volumes
+                        .get(&volume)
+                        .is_some_and(|it| it.replicas.contains_key(&to) && !it.set.contains(&to));
+                    let alone = self.rebuilds().filter(|it| it.volume == volume).count() == 1;
+                    require(fills && alone, "a volume has one rebuild, whose replica is not in sync yet", || {
+                        id.to_string()
+                    })?;
+                    continue;
+                }
+                if operation.kind == OperationKind::Balance {
+                    let only = self.balancing().is_some_and(|it| it.id == *id);
+                    require(only, "there is one balancing operation at a time", || id.to_string())?;
+                    continue;
+                }
                 let OperationKind::Migrate { vm, cold, .. } = operation.kind else {
                     let alone = operation.begun.is_some() && (vms, volumes) == (0, 1);
                     require(alone, "a storage migration covers one volume and is never queued", || id.to_string())?;

@@ -82,12 +82,15 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         chaos,
         access,
         availability,
+        settings,
+        notifications,
+        jobs,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
-        && (removed, former) == (&after.removed, &after.former)
+        && (removed, former, jobs) == (&after.removed, &after.former, &after.jobs)
         && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
-        && *availability == after.availability
+        && (availability, settings, notifications) == (&after.availability, &after.settings, &after.notifications)
         && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
         && (events, last_event) == (&after.events, &after.last_event)
         && (pools, last_pool) == (&after.pools, &after.last_pool)
@@ -472,8 +475,9 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
             && matches!(
                 proposal.command,
                 Command::Vm(VmCommand::BeginMove { .. })
-                    | Command::Volume(VolumeCommand::BeginVolumeMove { .. })
+                    | Command::Volume(VolumeCommand::BeginVolumeMove { .. } | VolumeCommand::BeginRebuild { .. })
                     | Command::DrainNode { .. }
+                    | Command::BeginBalance {}
             );
         require(begun, "an operation is begun by the proposal whose id it has", || id.to_string())?;
     }

@@ -165,7 +165,10 @@ impl ClusterStateTransition<'_> {
             require(was.pool == is.pool, "a replica stays in its pool", what)?;
             require(is.made || !was.made, "a created replica stays created", what)?;
             let joins = matches!(self.proposal.command, Command::Volume(VolumeCommand::JoinSet { volume, replica, .. }) if (volume, replica) == (old.id, *id));
-            let (was, is) = (was.clone(), Replica { filling: was.filling && !joins, ..is.clone() });
+            let (was, is) = (
+                was.clone(),
+                Replica { filling: was.filling && !joins, degraded_since: was.degraded_since, ..is.clone() },
+            );
             if (Replica { filling: is.filling, ..was }) != is {
                 let reported = matches!(self.proposal.command,
                     Command::Volume(VolumeCommand::ReplicaMade { volume, replica }) | Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, .. })
@@ -176,9 +179,11 @@ impl ClusterStateTransition<'_> {
         }
         for (id, is) in new.replicas.iter().filter(|(id, _)| !old.replicas.contains_key(id)) {
             let requested = matches!(self.proposal.command,
-                Command::Volume(VolumeCommand::AddReplica { volume, pool, version }) | Command::Volume(VolumeCommand::BeginVolumeMove { volume, pool, version, .. })
+                Command::Volume(VolumeCommand::AddReplica { volume, pool, version } | VolumeCommand::BeginVolumeMove { volume, pool, version, .. } | VolumeCommand::BeginRebuild { volume, pool, version, .. })
                     if (volume, pool, version) == (old.id, is.pool, old.version));
             let requested = requested
+                || matches!(&self.proposal.command, Command::Volume(VolumeCommand::SetReplicaCount { volume, pools, version })
+                    if (*volume, *version) == (old.id, old.version) && pools.contains(&is.pool))
                 || self.migrated_with_vm(old).is_some_and(|it| (it.pool, it.version) == (is.pool, old.version));
             let fresh = *id > self.before.last_replica && !is.made && !new.set.contains(id);
             require(requested && fresh, "a replica is added on request, with a new ID, outside the set", what)?;
@@ -204,6 +209,7 @@ impl ClusterStateTransition<'_> {
     /// allowed step.
     fn may_remove(&self, old: &Volume, id: ReplicaId) -> bool {
         match (&self.proposal.command, &old.moving) {
+            _ if self.is_surplus_of_rebuild(old, id) => true,
             (Command::Volume(VolumeCommand::KeepSnapshot { .. }), _) => self.is_late_copy(old, id),
             (Command::Volume(VolumeCommand::AcceptReplica { .. }), _) => {
                 self.accepted_replica(old).is_some_and(|accepted| accepted != id)
@@ -227,6 +233,17 @@ impl ClusterStateTransition<'_> {
             (_, Some(moving)) => self.is_reverted(old, *moving, id),
             _ => false,
         }
+    }
+
+    /// True if a rebuild ends, and removes a stale replica whose counterpart has just joined the set, or its own
+    /// unfinished one (rule 29).
+    fn is_surplus_of_rebuild(&self, old: &Volume, id: ReplicaId) -> bool {
+        let Some(rebuild) = self.before.rebuild_of(old.id).filter(|_| !old.set.contains(&id)) else { return false };
+        if let Command::Volume(VolumeCommand::JoinSet { replica, .. }) = self.proposal.command {
+            return [(Some(id), replica), (Some(replica), id)].contains(&(rebuild.from, rebuild.to));
+        }
+        id == rebuild.to
+            && matches!(self.proposal.command, Command::Cancel { op } | Command::Volume(VolumeCommand::AbortRebuild { op, .. }) if op == rebuild.op)
     }
 
     /// This volume's part in a VM migration, if the proposal requests one.

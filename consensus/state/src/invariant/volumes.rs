@@ -70,6 +70,9 @@ impl ClusterState {
         require(known, "the set contains only replicas of the volume", name)?;
         require(volume.set.contains(&volume.authority), "the authority is in the set", name)?;
         require(volume.replicas.len() <= REPLICAS_MAX, "everything is bounded", name)?;
+        let differ =
+            volume.mismatched.len() != 1 && volume.mismatched.iter().all(|id| volume.replicas.contains_key(id));
+        require(differ, "a mismatch is between existing replicas", name)?;
         let pools: BTreeSet<_> = volume.replicas.values().map(|replica| replica.pool).collect();
         require(pools.len() == volume.replicas.len(), "two replicas of a volume are never in one pool", name)?;
         let places = pools.iter().all(|pool| self.pools.contains_key(pool));
@@ -113,7 +116,7 @@ impl ClusterState {
             }
             // The old replica goes after the VM has arrived or failed to.
             OperationKind::Migrate { .. } => true,
-            OperationKind::Drain { .. } => false,
+            OperationKind::Drain { .. } | OperationKind::Rebuild { .. } | OperationKind::Balance => false,
         });
         require(same, "a storage migration matches its operation, and neither has ended", name)
     }

@@ -4,15 +4,15 @@
 use alloc::{format, vec::Vec};
 
 use super::{PlacementBlocker, PlacementBlockerKind};
-use crate::{node::Node, vm::VmSpec};
+use crate::{ClusterState, feature_level::HEALING_SINCE, node::Node, vm::VmSpec};
 
 /// CPU models that pass the host CPU through. QEMU calls them not migration-safe.
 const PASSTHROUGH_CPUS: [&str; 2] = ["host", "max"];
 
-/// All differences between the two hosts that block a live migration of such a VM.
+/// All differences between the two hosts that block a live migration of such a VM, or lockstep with `to` as the secondary.
 #[must_use]
-pub fn live_blockers(spec: &VmSpec, from: &Node, to: &Node) -> Vec<PlacementBlocker> {
-    let found = [check_tracking(from), check_qemu(from, to), check_accelerator(from, to), check_tsc(from, to)];
+pub fn live_blockers(state: &ClusterState, spec: &VmSpec, from: &Node, to: &Node) -> Vec<PlacementBlocker> {
+    let found = [check_tracking(from), check_qemu(state, from, to), check_accelerator(from, to), check_tsc(from, to)];
     let found = found.into_iter().chain([check_cpus(spec, from, to), check_firmware(spec, from, to)]);
     found.flatten().collect()
 }
@@ -25,14 +25,18 @@ fn check_tracking(from: &Node) -> Option<PlacementBlocker> {
     })
 }
 
-fn check_qemu(from: &Node, to: &Node) -> Option<PlacementBlocker> {
+/// QEMU loads the state of its own version and of older ones. A newer one may save a section that an older one rejects,
+/// and may do so only in a later epoch.
+fn check_qemu(state: &ClusterState, from: &Node, to: &Node) -> Option<PlacementBlocker> {
     let (here, there) = (&from.facts.qemu, &to.facts.qemu);
     let message = if there.is_empty() {
         format!("{} has no QEMU", to.name)
-    } else if here != there {
-        format!("the QEMU builds differ: {here} on {}, {there} on {}", from.name, to.name)
-    } else {
+    } else if here == there || (state.level >= HEALING_SINCE && to.facts.loads_state_of(&from.facts)) {
         return None;
+    } else if state.level >= HEALING_SINCE {
+        format!("the QEMU on {} is older: {there}, and {here} on {}", to.name, from.name)
+    } else {
+        format!("the QEMU builds differ: {here} on {}, {there} on {}", from.name, to.name)
     };
     Some(PlacementBlocker { kind: PlacementBlockerKind::Qemu, message })
 }

@@ -6,7 +6,8 @@ use super::VmScheduler;
 use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 
 /// The nodes that could be a VM's secondary, according to the cluster state: those with all of its volumes first, then
-/// those with enough unallocated memory, then those with the smallest share allocated.
+/// those with enough unallocated memory, then those outside the owner's rack, then those with the smallest share
+/// allocated.
 #[must_use]
 pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Node> {
     let owner = vm.phase.owner().map(|owner| owner.node);
@@ -16,7 +17,14 @@ pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Nod
     let mut others: Vec<&Node> = others.filter(|node| node.incarnation != Incarnation::default()).collect();
     others.sort_by_key(|node| {
         let full = scheduler.free_mib(node) < vm.spec.memory_mib;
-        (state.unsynced_volume_on(&vm.spec, node.id).is_some(), full, scheduler.allocated_percent(node), node.id)
+        let same_rack = owner.and_then(|owner| state.nodes.get(&owner)).is_some_and(|it| it.shares_rack_with(node));
+        (
+            state.unsynced_volume_on(&vm.spec, node.id).is_some(),
+            full,
+            same_rack,
+            scheduler.allocated_percent(node),
+            node.id,
+        )
     });
     others
 }

@@ -49,8 +49,14 @@ fn first_https_ca_is_kept() {
 fn remote_user_changes_need_admin_and_are_attributed() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, add("root", 2));
-    let by_root =
-        |id| Proposal { id: op_id(id), by: N1, at: NOON, user: Some("root".into()), command: add("backup", 1) };
+    let by_root = |id| Proposal {
+        id: op_id(id),
+        by: N1,
+        at: NOON,
+        user: Some("root".into()),
+        trigger: None,
+        command: add("backup", 1),
+    };
     assert!(cluster.state.clone().apply(9_998, &by_root(9_998)).outcome.into_result().is_err());
 
     cluster.accept(N1, AccessCommand::SetRole { name: "root".into(), role: AccessRole::Admin });

@@ -41,8 +41,14 @@ fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     for number in 0..OUTCOMES_MAX {
         // Applied directly: checking the invariants at each step would be too slow.
         let id = op_id(1_000_000 + number as u64);
-        let chatter =
-            crate::Proposal { user: None, id, by: N2, at: NOON, command: set_desired(DesiredVmState::Running) };
+        let chatter = crate::Proposal {
+            user: None,
+            trigger: None,
+            id,
+            by: N2,
+            at: NOON,
+            command: set_desired(DesiredVmState::Running),
+        };
         cluster.state.apply(1, &chatter);
     }
     assert_eq!(cluster.state.outcomes.len(), OUTCOMES_MAX);

@@ -155,7 +155,7 @@ impl ClusterStateFixture {
     /// A new proposal, so a new id.
     pub(super) fn proposal(&mut self, by: NodeId, command: impl Into<Command>) -> Proposal {
         self.proposals += 1;
-        Proposal { user: None, id: op_id(self.proposals), by, at: self.now, command: command.into() }
+        Proposal { user: None, trigger: None, id: op_id(self.proposals), by, at: self.now, command: command.into() }
     }
 
     /// Applies the next log entry and checks all invariants.
@@ -551,6 +551,16 @@ pub(super) fn drop_hold(expect: u64) -> Command {
 /// Migrates the replica in `n1:fast` to `pool`, retaining the old one for ten minutes.
 pub(super) fn migrate_data(pool: PoolId, version: u64) -> Command {
     VolumeCommand::BeginVolumeMove { volume: DATA, from: R1, pool, keep_ms: 600_000, version, bandwidth: None }.into()
+}
+
+/// Rebuilds the replica `from` of `data` in `n3:fast`.
+pub(super) fn rebuild(from: Option<ReplicaId>, version: u64) -> Command {
+    VolumeCommand::BeginRebuild { volume: DATA, from, pool: P3, version }.into()
+}
+
+pub(super) fn add_webhook(name: &str) -> Command {
+    let target = NotifyTarget::Webhook { url: Secret("https://chat.example.org/hooks/1".into()) };
+    NotifyCommand::AddChannel { name: name.into(), target }.into()
 }
 
 pub(super) fn copy_report() -> ReplicaCopyReport {

@@ -118,18 +118,73 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             expect: Some(Box::new(ClusterStateFixture::with_web().web().into())),
             ..VmSpecChange::default()
         }),
+        Command::ChangeSettings { rebuild: Some(RebuildPolicy::After(600_000)), auto_balance: Some(true) },
+        Command::SetRack { node: N2, rack: Some("a".into()) },
+        Command::ReportUplinks { lost: ["br0".into()].into() },
+        Command::SetLink {
+            node: N2,
+            number: 1,
+            link: Some(crate::node::NodeLink {
+                address: ([198, 51, 100, 2], 7700).into(),
+                purposes: [crate::node::LinkPurpose::Storage].into(),
+            }),
+        },
+        Command::CaKeyStored {},
+        Command::StartJob {
+            job: op,
+            incarnation: Incarnation(1),
+            title: "the import of volume data".into(),
+            request: "{}".into(),
+        },
+        Command::EndJob { job: op, failure: Some("no".into()) },
+        Command::BeginBalance {},
+        Command::EndBalance { op },
+        rebuild(Some(R2), 3),
+        VolumeCommand::AbortRebuild { op, reason: "n3 is down".into() }.into(),
+        VolumeCommand::SetReplicaCount { volume, pools: [P3].into(), version: 3 }.into(),
+        VolumeCommand::ReportMismatch { volume, generation: expect, version: 3, replicas: [R1, R2].into() }.into(),
+        add_webhook("chat"),
+        NotifyCommand::AddChannel { name: "ops".into(), target: mail(|| "ops@example.org".into(), 1) }.into(),
+        NotifyCommand::RemoveChannel { name: "ops".into() }.into(),
+        NotifyCommand::RecordProblems {
+            raised: [("node_down/n2".into(), "node n2 is down".into())].into(),
+            cleared: ["node_down/n3".into()].into(),
+        }
+        .into(),
+        NotifyCommand::RecordDelivery { name: "ops".into(), delivered: 9, failure: Some("no answer".into()) }.into(),
     ];
-    let number =
-        |(at, command): (usize, Command)| Proposal { user: None, id: op_id(at as u64), by: N1, at: NOON, command };
+    let number = |(at, command): (usize, Command)| Proposal {
+        user: None,
+        trigger: None,
+        id: op_id(at as u64),
+        by: N1,
+        at: NOON,
+        command,
+    };
     commands.into_iter().enumerate().map(number).collect()
 }
 
 #[test]
 fn every_kind_of_command_has_a_sample() {
     let samples: Vec<_> = sample_proposals().iter().map(|proposal| kind(&proposal.command)).collect();
-    let nested = [VmCommand::VARIANTS, VolumeCommand::VARIANTS, ChaosCommand::VARIANTS, AccessCommand::VARIANTS];
+    let nested = [
+        VmCommand::VARIANTS,
+        VolumeCommand::VARIANTS,
+        ChaosCommand::VARIANTS,
+        AccessCommand::VARIANTS,
+        NotifyCommand::VARIANTS,
+    ];
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
         assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
+    }
+}
+
+fn mail(text: impl Fn() -> String, recipients: usize) -> NotifyTarget {
+    NotifyTarget::Mail {
+        to: vec![text(); recipients],
+        from: text(),
+        server: text(),
+        login: Some((text(), Secret(text()))),
     }
 }
 
@@ -321,10 +376,20 @@ fn largest_possible_state_fits_in_a_snapshot() {
         deadline: Some(u64::MAX),
         without: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
         over: None,
+        replicas: true,
     };
     let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, spec: request });
     let name = "n".repeat(NAME_MAX);
-    let node = Node { name, facts, labels: words(AFFINITY_ENTRIES_MAX), drain, ..state.nodes[&N1].clone() };
+    let (rack, lost_uplinks) = (Some(name.clone()), (0..BRIDGES_MAX).map(|at| format!("{at:0BRIDGE_MAX$}")).collect());
+    let node = Node {
+        name,
+        facts,
+        labels: words(AFFINITY_ENTRIES_MAX),
+        drain,
+        rack,
+        lost_uplinks,
+        ..state.nodes[&N1].clone()
+    };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
     let trunk: Vec<_> = (0..TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
@@ -388,6 +453,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         keep_ms: KEEP_MS_MAX,
         bandwidth: Some(u64::MAX),
     };
+    operation.trigger = Some("t".repeat(TRIGGER_MAX));
     operation.ended = Some((NOON, OperationResult::Failed { reason: text() }));
     state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
@@ -396,7 +462,14 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     state.access = AccessControl { users: (0..USERS_MAX).map(user).collect(), authority: vec![0xff; CERTIFICATE_MAX] };
     let (user, op) = (Some("u".repeat(NAME_MAX)), Some(op_id(1)));
-    let event = ClusterEvent { user, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op, text: text(), volume };
+    let key = |at: usize| format!("{at:0FAILURE_REASON_MAX$}");
+    let target = mail(|| "m".repeat(NOTIFY_ADDRESS_MAX), RECIPIENTS_MAX);
+    let channel = crate::notifications::NotifyChannel { target, delivered: u64::MAX, failure: Some(key(0)) };
+    state.notifications.channels = (0..CHANNELS_MAX).map(|at| (format!("{at:0NAME_MAX$}"), channel.clone())).collect();
+    state.notifications.open_problems = (0..OPEN_PROBLEMS_MAX).map(|at| (key(at), text())).collect();
+    let notice = Some(crate::event::Notice::ProblemCleared(key(0)));
+    let event =
+        ClusterEvent { user, notice, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op, text: text(), volume };
     state.events = vec![event; EVENTS_MAX].into();
     let node_name = "n".repeat(NAME_MAX);
     let token = JoinTokenRecord { node_name, expires: NOON, used: Some(([1; 32], N1)), by: Some(N1), witness: true };
@@ -413,6 +486,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         failed: Some("f".repeat(FAILURE_REASON_MAX)),
         copies: Some(ReplicaId(u64::MAX)),
         filling: true,
+        degraded_since: Some(u64::MAX),
     };
     let replicas = (0..REPLICAS_MAX as u64).map(|id| (ReplicaId(u64::MAX - id), replica.clone()));
     let replicas: alloc::collections::BTreeMap<_, _> = replicas.collect();
@@ -426,6 +500,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         user: Some(VmId(u64::MAX)),
         holder: Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
         set: replicas.keys().copied().collect(),
+        mismatched: replicas.keys().copied().collect(),
+        missing_replicas: u8::MAX,
         replicas,
         version: u64::MAX,
         authority: ReplicaId(u64::MAX),

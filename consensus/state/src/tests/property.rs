@@ -11,7 +11,7 @@ use proptest::{
 
 use super::*;
 use crate::{
-    failover_history::MeasuredHaRestartDelays, ha_settings::HaRestartOverrides, invariant, operation::OperationKind,
+    failover_history::MeasuredHaRestartDelays, ha_settings::HaRestartOverrides, invariant,
     outage_event_dedup::NodeOrQuorumChange, volume::Pool,
 };
 
@@ -73,7 +73,9 @@ const FAULTS_START: u8 = 65;
 /// Kinds from `FAULTS_START` up to this concern fault injection.
 const USERS_START: u8 = 72;
 /// Kinds from `USERS_START` up to this concern users.
-const ACTIONS_END: u8 = 77;
+const HEALING_START: u8 = 77;
+/// Kinds from `HEALING_START` up to this concern rebuilds, settings and notifications.
+const ACTIONS_END: u8 = 91;
 /// Kinds from this on concern HA restarts.
 const RESTARTS_START: u8 = 60;
 /// Kinds from this on concern lockstep.
@@ -98,12 +100,17 @@ fn fault_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
 }
 
 fn user_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
-    prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 4 => USERS_START..ACTIONS_END]), 1..60)
+    prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 4 => USERS_START..HEALING_START]), 1..60)
+}
+
+fn healing_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
+    let kinds = prop_oneof![1 => 0..VMS_END, 4 => VMS_END..PAIRS_START, 2 => HEALING_START..ACTIONS_END];
+    prop::collection::vec(action(kinds), 1..240)
 }
 
 fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     let mixed = prop::collection::vec(action(0..ACTIONS_END), 1..240);
-    prop_oneof![vm_actions(), disk_actions(), pair_actions(), fault_actions(), mixed]
+    prop_oneof![vm_actions(), disk_actions(), pair_actions(), fault_actions(), healing_actions(), mixed]
 }
 
 /// The kinds of command seen, each with `true` if one was accepted and `false` if one was refused.
@@ -170,10 +177,69 @@ impl StateMachineProptestDriver {
             VMS_END..PAIRS_START => self.disk_command(action),
             PAIRS_START..FAULTS_START => self.pair_command(action),
             FAULTS_START..USERS_START => self.fault_command(action),
-            USERS_START.. => user_command(action),
+            USERS_START..HEALING_START => user_command(action),
+            HEALING_START.. => self.healing_command(action),
         };
         let id = op_id(1_000_000 + self.past.len() as u64);
-        Proposal { user: None, id, by, at: NOON + u64::from(action.variant), command }
+        Proposal { user: None, trigger: None, id, by, at: NOON + u64::from(action.variant), command }
+    }
+
+    fn healing_command(&self, action: &RandomProposal) -> (NodeId, Command) {
+        let (node, pool, odd) = (NodeId(action.node), PoolId(action.node), action.one_in(8));
+        let known = self.state.volumes.values().next();
+        let volume = known.map_or(DATA, |it| it.id);
+        let version = known.map_or(0, |it| it.version).saturating_add_signed(action.skew);
+        let replicas = || known.into_iter().flat_map(|it| it.replicas.keys().copied());
+        let running = self.state.operations.values().find(|it| it.ended.is_none());
+        let op = running.map_or_else(|| self.some_operation(action), |it| it.id);
+        let name = String::from(["ops", "chat"][usize::from(action.variant % 2)]);
+        let mut by = node;
+        let command: Command = match action.kind - HEALING_START {
+            0..=2 => {
+                let from = replicas().nth(usize::from(action.variant % 3));
+                VolumeCommand::BeginRebuild { volume, from, pool, version }.into()
+            }
+            3 => VolumeCommand::AbortRebuild { op, reason: "no answer".into() }.into(),
+            4 => {
+                VolumeCommand::SetReplicaCount { volume, pools: (!odd).then_some(pool).into_iter().collect(), version }
+                    .into()
+            }
+            5 => {
+                by = known.and_then(|it| self.state.writer(it)).map_or(node, |writer| writer.node);
+                let replicas = replicas().take(usize::from(action.variant % 3)).collect();
+                let generation = known.map(|it| it.generation).unwrap_or_default();
+                VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into()
+            }
+            6 => {
+                let rebuild = Some(RebuildPolicy::After(u64::from(action.variant) * 1_000));
+                Command::ChangeSettings { rebuild, auto_balance: Some(odd) }
+            }
+            7 if action.one_in(2) => {
+                let link = crate::node::NodeLink { address: ([198, 51, 100, 2], 7700).into(), purposes: [].into() };
+                Command::SetLink { node, number: action.variant % 5, link: Some(link) }
+            }
+            7 => Command::SetRack { node, rack: Some(name) },
+            8 if action.one_in(2) => Command::CaKeyStored {},
+            8 if action.one_in(3) => Command::StartJob {
+                job: op,
+                incarnation: self.incarnation(by, action),
+                title: name,
+                request: "{}".into(),
+            },
+            8 if action.one_in(5) => Command::EndJob { job: op, failure: Some(name) },
+            8 => Command::ReportUplinks { lost: ["lan0".into()].into() },
+            9 if action.one_in(2) => Command::BeginBalance {},
+            9 => Command::EndBalance { op },
+            10 => add_webhook(&name),
+            11 => NotifyCommand::RemoveChannel { name }.into(),
+            12 => NotifyCommand::RecordProblems {
+                raised: [(name, "it is down".into())].into(),
+                cleared: ["ops".into()].into(),
+            }
+            .into(),
+            _ => NotifyCommand::RecordDelivery { name, delivered: u64::from(action.variant), failure: None }.into(),
+        };
+        (action.proposer.map_or(by, NodeId), command)
     }
 
     /// The clock barely advances, so even one-second faults block others until they are ended.
@@ -255,11 +321,12 @@ impl StateMachineProptestDriver {
             18 => VmCommand::DeleteVm { vm }.into(),
             19 | 23 => VmCommand::ReleaseLost { vm, expect, operator: "carol".to_string() }.into(),
             20 if action.one_in(2) => {
-                let arrived = self.state.operations.values().find_map(|operation| match operation.kind {
-                    OperationKind::Migrate { to, .. } if operation.ended.is_some() => Some((to, operation.id)),
-                    OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => {
-                        None
-                    }
+                let arrived = self.state.operations.values().find_map(|operation| {
+                    operation
+                        .kind
+                        .vm_migration()
+                        .filter(|_| operation.ended.is_some())
+                        .map(|(_, to)| (to, operation.id))
                 });
                 let (to, op) = arrived.unwrap_or((by, op));
                 return (action.proposer.map_or(to, NodeId), Command::HeardAgain { op, silence_ms: 100 });
@@ -506,10 +573,8 @@ impl StateMachineProptestDriver {
             let node = self.state.node_of_replica(volume, replica)?;
             return Some((node, VolumeCommand::ReplicaMade { volume: id, replica }.into()));
         }
-        let vm = self.state.operations.get(&op).and_then(|operation| match operation.kind {
-            OperationKind::Migrate { vm, .. } if !operation.is_done() => self.state.vms.get(&vm),
-            OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
-        });
+        let vm = self.state.operations.get(&op).filter(|operation| !operation.is_done());
+        let vm = vm.and_then(|operation| self.state.vms.get(&operation.kind.vm_migration()?.0));
         if let (Some(vm), Some((op, _, to))) = (vm, vm.and_then(|vm| vm.phase.migration())) {
             let (vm, expect, incarnation) = (vm.id, vm.generation, to.incarnation);
             let switched = self.state.vms[&vm].has_switched_over(op);
@@ -703,6 +768,7 @@ fn every_command_is_both_accepted_and_refused() {
     fixed_runner(128).run(&pair_actions(), run).expect("all allowed");
     fixed_runner(128).run(&fault_actions(), run).expect("all allowed");
     fixed_runner(32).run(&user_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&healing_actions(), run).expect("all allowed");
     let tally = tally.into_inner();
     let missing: Vec<_> = super::format::sample_proposals()
         .iter()

@@ -127,21 +127,6 @@ fn vms_are_placed_by_priority_then_size() {
 }
 
 #[test]
-fn balanced_cluster_needs_no_migrations() {
-    let mut state = hosts(&[16, 16, 16]);
-    for id in 1..=6 {
-        add_running_vm(&mut state, id, 1, 2_000);
-    }
-    let steps = VmScheduler::new(&state, BTreeSet::new()).balance(16);
-    assert_eq!(steps.len(), 4, "two stay: {steps:?}");
-    for step in &steps {
-        let vm = state.vms.get_mut(&step.vm).expect("it is there");
-        (vm.home, vm.phase) = (step.to, VmOwnershipPhase::Running { owner: daemon(step.to, 1) });
-    }
-    assert!(VmScheduler::new(&state, BTreeSet::new()).balance(16).is_empty());
-}
-
-#[test]
 fn live_migration_needs_compatible_cpus() {
     let mut state = hosts(&[8, 8, 8, 8]);
     add_running_vm(&mut state, 1, 1, 1024);
@@ -152,10 +137,9 @@ fn live_migration_needs_compatible_cpus() {
         let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
         *facts = facts.clone().with_cpu(vendor, model, &[]);
     }
-    let mut messages = |cpu: &str, to: NodeId| -> Vec<String> {
-        let spec = &mut state.vms.get_mut(&VmId(1)).expect("vm1").spec;
-        spec.cpu = cpu.to_string();
-        let blockers = live_blockers(spec, &state.nodes[&N1], &state.nodes[&to]);
+    let messages = |cpu: &str, to: NodeId| -> Vec<String> {
+        let spec = &crate::vm::VmSpec { cpu: cpu.into(), ..state.vms[&VmId(1)].spec.clone() };
+        let blockers = live_blockers(&state, spec, &state.nodes[&N1], &state.nodes[&to]);
         blockers.into_iter().map(|blocker| blocker.message).collect()
     };
     assert!(messages("qemu64,+ssse3", N2)[0].contains("are GenuineIntel, those of n2 are AuthenticAMD"));
@@ -168,23 +152,26 @@ fn live_migration_needs_compatible_cpus() {
     let vm = &state.vms[&VmId(1)];
     assert_eq!(scheduler.ranked_live(vm, N1), [N3, older]);
     assert_eq!(scheduler.ranked(vm.into(), Some(N1)), [N2, N3, older], "it may start anywhere");
+    let why = VmScheduler::new(&state, [N3, older].into()).explain_no_live_fit(vm, N1);
+    assert!(why.contains("those of n2 are AuthenticAMD"), "{why}");
 }
 
 #[test]
-fn balancing_skips_incompatible_hosts() {
-    let mut state = hosts(&[16, 16]);
-    for id in 1..=6 {
-        add_running_vm(&mut state, id, 1, 2_000);
+fn running_vm_migrates_to_a_newer_qemu_but_not_back() {
+    let mut state = hosts(&[8, 8, 8]);
+    add_running_vm(&mut state, 1, 1, 512);
+    for (node, qemu) in [(N1, "7.2.22 (Debian 1:7.2+dfsg-7+deb12u18)"), (N2, "7.2.19"), (N3, "10.0.2")] {
+        state.nodes.get_mut(&node).expect("a node").facts.qemu = qemu.into();
     }
-    let steps = |state: &ClusterState| VmScheduler::new(state, BTreeSet::new()).balance(16).len();
-    assert!(steps(&state) > 0);
-    for (node, vendor) in [(N1, "GenuineIntel"), (N2, "AuthenticAMD")] {
-        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
-        *facts = facts.clone().with_cpu(vendor, "6-85-7", &[]);
-    }
-    assert_eq!(steps(&state), 0);
-    let why = VmScheduler::new(&state, BTreeSet::new()).explain_no_live_fit(&state.vms[&VmId(1)], N1);
-    assert!(why.contains("those of n2 are AuthenticAMD"), "{why}");
+    let mut is_possible = |level, from, to| {
+        state.level = level;
+        live_blockers(&state, &state.vms[&VmId(1)].spec, &state.nodes[&from], &state.nodes[&to]).is_empty()
+    };
+    assert_eq!(
+        [(N1, N2), (N2, N1), (N1, N3), (N3, N1)].map(|(from, to)| is_possible(7, from, to)),
+        [true, true, true, false]
+    );
+    assert!(!is_possible(6, N1, N3), "older daemons would keep the old host as the secondary");
 }
 
 proptest! {

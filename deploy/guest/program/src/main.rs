@@ -147,7 +147,7 @@ fn serve(listener: &TcpListener, service: &Arc<TestGuestService>) -> io::Result<
             continue;
         }
         let (service, open) = (Arc::clone(service), Arc::clone(&open));
-        thread::Builder::new().stack_size(64 << 10).spawn(move || {
+        thread::Builder::new().stack_size(512 << 10).spawn(move || {
             if let Err(error) = serve_connection(stream, &service) {
                 println!("pollux-guest: a connection ended: {error}");
             }

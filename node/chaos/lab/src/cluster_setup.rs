@@ -55,6 +55,12 @@ pub(crate) fn join(host: &LabNamespaceHost, number: u8, member: &LabNamespaceHos
     pollux(host, &["node", "join", "--token", "-", "--listen", &listen, "--dir", &dir(host)], &token.token).map(drop)
 }
 
+/// Gives a running node its second link.
+pub(crate) fn add_second_link(host: &LabNamespaceHost, number: u8) -> Result<(), LabError> {
+    let address = resource_names::second_address(number).to_string();
+    pollux(host, &["node", "link", "add", &host.name, &address, "--for", "storage,migration,lockstep"], "").map(drop)
+}
+
 /// Starts the daemon of `host`; it may not be ready yet.
 pub(crate) fn start(host: &LabNamespaceHost) -> Result<PidWithStartTime, LabError> {
     let argv = match &host.daemon {

@@ -7,6 +7,9 @@ use crate::resource_names::NODES_MAX;
 /// A lab operation failed. Its partial work is either undone or cleaned up by `down`.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
+    /// The lab has one network between its nodes.
+    #[error("this lab has no second link; start one with `pollux lab up --links 2`")]
+    NoSecondLink,
     /// Invalid lab name.
     #[error("'{0}' is not a valid lab name: a letter, then up to 11 letters or digits, all lower case")]
     BadName(String),

@@ -19,10 +19,10 @@ use crate::{
     host_commands::LabNamespaceHost,
     lock::LabLock,
     network,
-    partition::{LabLinkSelector, LinkCut, node_number},
+    partition::{LabLinkSelector, LabPort, LinkCut, node_number},
     process_identity::{self, LabDaemonState, PidWithStartTime},
     resource_names::{self, CLIENTS, LabName, NODES_MAX, names},
-    state_file::{LabConfig, LabDaemonProgram, LabState},
+    state_file::{LabConfig, LabDaemonProgram, LabNodeRecord, LabState},
     vm_cgroups,
 };
 
@@ -55,7 +55,7 @@ pub struct LabStatus {
     pub dir: PathBuf,
     /// Its nodes.
     pub nodes: Vec<LabNodeStatus>,
-    /// Directions of cables that are cut, such as `n1>n2`.
+    /// Directions of cables that are cut, such as `n1>n2`, and unplugged ports, such as `n1/uplink`.
     pub cuts: Vec<String>,
 }
 
@@ -176,7 +176,7 @@ impl Lab {
         Err(LabError::NoHost { lab: self.name.to_string(), host: name.to_owned(), hosts })
     }
 
-    /// The network namespace with the two switches. On the one of the guests' network, the port `lan-NODE` leads to each node.
+    /// The network namespace with the switches. On the one of the guests' network, the port `lan-NODE` leads to each node.
     #[must_use]
     pub fn switch_namespace(&self) -> String {
         self.name.namespace(resource_names::SWITCH)
@@ -202,8 +202,54 @@ impl Lab {
         self.rewire(|state| {
             let healed = cable.map(|cable| cable.cuts(state.size())).transpose()?;
             state.cuts.retain(|cut| healed.as_ref().is_some_and(|healed| !healed.contains(cut)));
+            state.unplugged.retain(|_| cable.is_some());
             Ok(())
         })
+    }
+
+    /// Plugs a port of a node in, or unplugs it. Idempotent.
+    ///
+    /// # Errors
+    /// The lab has no such node or port, or the kernel refuses.
+    pub fn set_plugged(&self, node: &str, port: LabPort, plugged: bool) -> Result<LabStatus, LabError> {
+        let number = self.number(node)?;
+        self.rewire(|state| {
+            state.node(number)?;
+            if port == LabPort::Link1 && !state.has_second_link {
+                return Err(LabError::NoSecondLink);
+            }
+            state.unplugged.remove(&(number, port));
+            state.unplugged.extend((!plugged).then_some((number, port)));
+            Ok(())
+        })
+    }
+
+    /// Adds a node, which joins the cluster through one that is running. Returns its name.
+    ///
+    /// # Errors
+    /// The lab is full, no daemon is running, or a step fails.
+    pub fn add_node(&self) -> Result<String, LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        let mut state = self.state()?;
+        let (number, member) =
+            (state.size() + 1, self.running_node().ok_or(LabError::NotRunning { node: resource_names::node(1) })?);
+        if number > NODES_MAX {
+            return Err(LabError::BadSize(number));
+        }
+        let name = resource_names::node(number);
+        // Recorded first, so that a later call never finds half a node with its number.
+        state.nodes.push(LabNodeRecord { number, process: None, daemon: None });
+        state.save(&self.dir)?;
+        fs::create_dir(self.dir.join(&name)).map_err(LabError::io(format!("creating the directory of {name}")))?;
+        network::add_node(&self.name, number, state.has_second_link)?;
+        let host = self.host(&name)?;
+        cluster_setup::join(&host, number, &self.host(&member)?)?;
+        cluster_setup::wait_ready(&host, self.run(&mut state, &host, number)?)?;
+        self.wait_alive(&name, &[&name], cluster_setup::formation_timeout(1))?;
+        if state.has_second_link {
+            cluster_setup::add_second_link(&host, number)?;
+        }
+        Ok(name)
     }
 
     /// Kills the daemon of `node` and waits for it to exit. Its guests are not signalled.
@@ -340,7 +386,9 @@ impl Lab {
                 name,
             }
         });
-        let cuts = state.cuts.iter().map(|cut| cut.notation()).collect();
+        let unplugged =
+            state.unplugged.iter().map(|(number, port)| format!("{}/{port}", resource_names::node(*number)));
+        let cuts = state.cuts.iter().map(|cut| cut.notation()).chain(unplugged).collect();
         LabStatus { name: self.name.clone(), dir: self.dir.clone(), nodes: nodes.collect(), cuts }
     }
 
@@ -348,7 +396,7 @@ impl Lab {
     fn set_up(&self, config: &LabConfig) -> Result<LabState, LabError> {
         let state = LabState::new(config)?;
         self.create_dir(&state)?;
-        network::create(&self.name, config.nodes)?;
+        network::create(&self.name, config.nodes, state.has_second_link)?;
         Ok(state)
     }
 
@@ -368,6 +416,8 @@ impl Lab {
         }
         if forms_a_cluster {
             cluster_setup::wait_formed(&hosts[0], hosts.len())?;
+            let mut linked = hosts.iter().zip(1..).filter(|_| state.has_second_link);
+            linked.try_for_each(|(host, number)| cluster_setup::add_second_link(host, number))?;
         }
         Ok(())
     }
@@ -420,8 +470,11 @@ impl Lab {
     fn rewire(&self, change: impl FnOnce(&mut LabState) -> Result<(), LabError>) -> Result<LabStatus, LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         let mut state = self.state()?;
-        let before = state.cuts.clone();
+        let (before, unplugged) = (state.cuts.clone(), state.unplugged.clone());
         change(&mut state)?;
+        for changed @ &(number, port) in unplugged.symmetric_difference(&state.unplugged) {
+            network::set_plugged(&self.name, number, port, unplugged.contains(changed))?;
+        }
         // Touch only affected nodes, so that the others keep their counters.
         let changed: BTreeSet<u8> = before.symmetric_difference(&state.cuts).map(|LinkCut { to, .. }| *to).collect();
         for number in changed {

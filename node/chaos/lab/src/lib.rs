@@ -36,7 +36,7 @@ pub use cluster_setup::formation_timeout;
 pub use error::LabError;
 pub use host_commands::{LabCommandOutput, LabNamespaceHost};
 pub use lab::{Lab, LabNodeStatus, LabStatus, LabTeardownGuard};
-pub use partition::LabLinkSelector;
+pub use partition::{LabLinkSelector, LabPort};
 pub use process_identity::{LabDaemonState, PidWithStartTime};
 pub use resource_names::{CLIENT_ADDRESS, CLUSTER_PORT, DEFAULT_LAB, LabName, NODES_MAX, names};
 pub use state_file::{LabConfig, LabDaemonProgram};

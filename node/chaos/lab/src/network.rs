@@ -5,12 +5,14 @@ use std::{collections::BTreeSet, path::Path};
 use crate::{
     error::LabError,
     external_programs::{ip, nft},
-    partition::LinkCut,
+    partition::{LabPort, LinkCut},
     resource_names::{self, CLIENT_ADDRESS, CLIENTS, LabName, NAMESPACES_DIR, SWITCH},
 };
 
 /// A node's interface on the cluster network.
 const CLUSTER: &str = "cluster0";
+/// Its interface on the second link, if any.
+const STORAGE: &str = "storage0";
 /// The interface on the guest and client network, in a node or the client namespace.
 const LAN: &str = "lan0";
 /// The bridge that the guests of a node are attached to.
@@ -18,31 +20,62 @@ const BRIDGE: &str = "br0";
 /// MTU of the guest and client network, so that jumbo frames can be tested. Guests use the Ethernet default unless
 /// configured.
 const LAN_MTU: &str = "9000";
-/// The two switches.
+/// The switches.
+const STORAGE_SWITCH: &str = "storage";
 const CLUSTER_SWITCH: &str = "cluster";
 const LAN_SWITCH: &str = "lan";
 
 /// Creates the whole network.
-pub(crate) fn create(lab: &LabName, nodes: u8) -> Result<(), LabError> {
+pub(crate) fn create(lab: &LabName, nodes: u8, has_second_link: bool) -> Result<(), LabError> {
     let switch = add_namespace(lab, SWITCH)?;
-    for bridge in [CLUSTER_SWITCH, LAN_SWITCH] {
+    for bridge in [CLUSTER_SWITCH, LAN_SWITCH].into_iter().chain(has_second_link.then_some(STORAGE_SWITCH)) {
         add_bridge(&switch, bridge)?;
     }
     let clients = add_namespace(lab, CLIENTS)?;
     add_veth(&clients, LAN, &switch, "clients", LAN_SWITCH)?;
     set_jumbo_mtu([(&*switch, LAN_SWITCH), (&switch, "clients"), (&clients, LAN)])?;
     ip(&["-n", &clients, "address", "add", &format!("{CLIENT_ADDRESS}/24"), "dev", LAN])?;
-    for number in 1..=nodes {
-        let node = add_namespace(lab, &resource_names::node(number))?;
-        add_veth(&node, CLUSTER, &switch, &format!("cluster-n{number}"), CLUSTER_SWITCH)?;
-        let address = format!("{}/24", resource_names::address(number).ip());
-        ip(&["-n", &node, "address", "add", &address, "dev", CLUSTER])?;
-        add_bridge(&node, BRIDGE)?;
-        add_veth(&node, LAN, &switch, &format!("lan-n{number}"), LAN_SWITCH)?;
-        ip(&["-n", &node, "link", "set", LAN, "master", BRIDGE])?;
-        set_jumbo_mtu([(&*node, BRIDGE), (&node, LAN), (&switch, &format!("lan-n{number}"))])?;
+    (1..=nodes).try_for_each(|number| add_node(lab, number, has_second_link))
+}
+
+/// Creates the namespace of a node, and connects it to the switches.
+pub(crate) fn add_node(lab: &LabName, number: u8, has_second_link: bool) -> Result<(), LabError> {
+    let switch = lab.namespace(SWITCH);
+    let node = add_namespace(lab, &resource_names::node(number))?;
+    add_veth(&node, CLUSTER, &switch, &format!("cluster-n{number}"), CLUSTER_SWITCH)?;
+    let address = format!("{}/24", resource_names::address(number).ip());
+    ip(&["-n", &node, "address", "add", &address, "dev", CLUSTER])?;
+    add_bridge(&node, BRIDGE)?;
+    add_veth(&node, LAN, &switch, &format!("lan-n{number}"), LAN_SWITCH)?;
+    ip(&["-n", &node, "link", "set", LAN, "master", BRIDGE])?;
+    set_jumbo_mtu([(&*node, BRIDGE), (&node, LAN), (&switch, &format!("lan-n{number}"))])?;
+    if has_second_link {
+        add_veth(&node, STORAGE, &switch, &format!("storage-n{number}"), STORAGE_SWITCH)?;
+        ip(&[
+            "-n",
+            &node,
+            "address",
+            "add",
+            &format!("{}/24", resource_names::second_address(number).ip()),
+            "dev",
+            STORAGE,
+        ])?;
     }
     Ok(())
+}
+
+/// Connects or disconnects a port of a node. An uplink loses its carrier. A link between nodes fails silently, like a
+/// broken switch, which is harder to detect.
+pub(crate) fn set_plugged(lab: &LabName, number: u8, port: LabPort, plugged: bool) -> Result<(), LabError> {
+    let (switch, change): (_, &[&str]) = match (port, plugged) {
+        (LabPort::Uplink, true) => (LAN_SWITCH, &["up"]),
+        (LabPort::Uplink, false) => (LAN_SWITCH, &["down"]),
+        (LabPort::Link0, true) => (CLUSTER_SWITCH, &["master", CLUSTER_SWITCH]),
+        (LabPort::Link0, false) => (CLUSTER_SWITCH, &["nomaster"]),
+        (LabPort::Link1, true) => (STORAGE_SWITCH, &["master", STORAGE_SWITCH]),
+        (LabPort::Link1, false) => (STORAGE_SWITCH, &["nomaster"]),
+    };
+    ip(&[&["-n", &lab.namespace(SWITCH), "link", "set", &format!("{switch}-n{number}")], change].concat()).map(drop)
 }
 
 /// The existing namespaces of `lab`.
@@ -65,7 +98,10 @@ pub(crate) fn remove(lab: &LabName) -> Result<(), LabError> {
 /// Atomically replaces the drop rules of node `number` with those from `cuts`.
 pub(crate) fn apply_cuts(lab: &LabName, number: u8, cuts: &BTreeSet<LinkCut>) -> Result<(), LabError> {
     let inbound = cuts.iter().filter(|cut| cut.to == number);
-    let cut_off: Vec<String> = inbound.map(|cut| resource_names::address(cut.from).ip().to_string()).collect();
+    let cut_off: Vec<String> = inbound
+        .flat_map(|cut| [resource_names::address(cut.from), resource_names::second_address(cut.from)])
+        .map(|it| it.ip().to_string())
+        .collect();
     // Drop silently on arrival, like a cut cable. Declaring the table first lets the delete succeed even if it did not
     // exist.
     let mut script = "table inet pollux_lab\ndelete table inet pollux_lab\n".to_owned();
@@ -75,7 +111,7 @@ pub(crate) fn apply_cuts(lab: &LabName, number: u8, cuts: &BTreeSet<LinkCut>) ->
             "table inet pollux_lab {{\n\
              chain cut {{\n\
              type filter hook input priority -10; policy accept;\n\
-             iifname \"{CLUSTER}\" ip saddr {{ {refused} }} counter drop;\n\
+             iifname {{ \"{CLUSTER}\", \"{STORAGE}\" }} ip saddr {{ {refused} }} counter drop;\n\
              }}\n\
              }}\n"
         );

@@ -25,6 +25,24 @@ pub enum LabLinkSelector {
     },
 }
 
+/// A network port of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LabPort {
+    /// That of its main address.
+    Link0,
+    /// That of its second link.
+    Link1,
+    /// The uplink of its guests' bridge.
+    Uplink,
+}
+
+impl fmt::Display for LabPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(["link0", "link1", "uplink"][*self as usize])
+    }
+}
+
 /// One cut direction of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LinkCut {

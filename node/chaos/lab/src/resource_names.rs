@@ -112,6 +112,11 @@ pub(crate) fn address(number: u8) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, number), CLUSTER_PORT)
 }
 
+/// The address of node `number` on the second link.
+pub(crate) fn second_address(number: u8) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(10, 79, 0, number), CLUSTER_PORT)
+}
+
 /// The sorted names of all labs, including those of which only namespaces remain.
 #[must_use]
 pub fn names() -> Vec<LabName> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::LabError,
-    partition::LinkCut,
+    partition::{LabPort, LinkCut},
     process_identity::PidWithStartTime,
     resource_names::{self, LabName},
 };
@@ -26,6 +26,8 @@ pub struct LabConfig {
     pub name: LabName,
     /// Number of nodes: n1, n2, ...
     pub nodes: u8,
+    /// Number of networks between the nodes: 1 or 2.
+    pub links: u8,
     /// The program on each.
     pub daemon: LabDaemonProgram,
     /// Directory for its files, by default `/run/pollux-lab/NAME`. Must be empty or absent.
@@ -49,6 +51,10 @@ pub(crate) struct LabState {
     pub(crate) daemon: LabDaemonProgram,
     pub(crate) nodes: Vec<LabNodeRecord>,
     pub(crate) cuts: BTreeSet<LinkCut>,
+    #[serde(default)]
+    pub(crate) has_second_link: bool,
+    #[serde(default)]
+    pub(crate) unplugged: BTreeSet<(u8, LabPort)>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -77,7 +83,15 @@ impl LabState {
     pub(crate) fn new(config: &LabConfig) -> Result<Self, LabError> {
         let nodes = (1..=config.nodes).map(|number| LabNodeRecord { number, process: None, daemon: None }).collect();
         let daemon = config.daemon.clone().canonicalize()?;
-        Ok(Self { version: VERSION, name: config.name.clone(), daemon, nodes, cuts: BTreeSet::new() })
+        Ok(Self {
+            version: VERSION,
+            name: config.name.clone(),
+            daemon,
+            nodes,
+            cuts: BTreeSet::new(),
+            has_second_link: config.links > 1,
+            unplugged: BTreeSet::new(),
+        })
     }
 
     /// `None` when there is none.

@@ -21,7 +21,7 @@ fn unique(letter: char) -> LabName {
 
 fn config(name: &LabName, nodes: u8, daemon: &[&str]) -> LabConfig {
     let daemon = LabDaemonProgram::Command(daemon.iter().map(|word| (*word).to_owned()).collect());
-    LabConfig { name: name.clone(), nodes, daemon, dir: None }
+    LabConfig { name: name.clone(), nodes, links: 1, daemon, dir: None }
 }
 
 fn up(letter: char, nodes: u8) -> LabTeardownGuard {
@@ -201,7 +201,8 @@ fn failed_setup_tears_down_and_reports_cause() {
     fs::write(&pollux, format!("#!/bin/sh\n[ \"$1\" = cluster ] || {{ {script}; }}\n")).unwrap();
     fs::set_permissions(&pollux, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
 
-    let config = LabConfig { name: name.clone(), nodes: 2, daemon: LabDaemonProgram::Pollux(pollux), dir: None };
+    let config =
+        LabConfig { name: name.clone(), nodes: 2, links: 1, daemon: LabDaemonProgram::Pollux(pollux), dir: None };
     let error = Lab::up(&config).unwrap_err();
 
     assert!(

@@ -4,6 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Result, anyhow};
+use pollux_lab::NODES_MAX;
 
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
@@ -180,6 +181,13 @@ impl LabChaosRun<'_> {
             // Only an interrupted round leaves it neither healthy nor damaged.
             let Some(after) = played.after else { break };
             inventory = after;
+            let newest = testbed.nodes.hosts().last().map(|host| host.name().to_owned());
+            let known = &mut self.log.record.nodes;
+            known.extend(newest.filter(|name| !known.contains(name)));
+            // No further host could be replaced in this lab.
+            if self.plan.config.self_healing && testbed.nodes.index_of(&node(NODES_MAX)).is_some() {
+                break;
+            }
         }
         self.finish_lab(testbed);
         Ok(())

@@ -111,7 +111,17 @@ fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
     GUESTS.iter().zip(&hardware).for_each(|(guest, features)| print_line(&format!("{}: {features:?}", guest.name)));
     let (nodes, pools_dir) = (cli.nodes, cli.at.clone());
     Ok(LabChaosRunPlan {
-        config: TestbedConfig { program, guest, nodes, pools_dir, busy: true, vms, hardware, snapshots: true },
+        config: TestbedConfig {
+            program,
+            guest,
+            nodes,
+            pools_dir,
+            busy: true,
+            vms,
+            hardware,
+            snapshots: true,
+            self_healing: false,
+        },
         time: Some(cli.time),
         seed: cli.seed,
         limits: LIMITS,

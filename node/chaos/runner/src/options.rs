@@ -10,7 +10,8 @@ use clap::Args;
 
 use crate::{
     cluster_status::inventory::ClusterInventory,
-    lab::{guest_definitions::guests, lab_setup::TestbedConfig},
+    judge::record::OutageLimits,
+    lab::{guest_definitions::guests, lab_setup::TestbedConfig, site::SITE_NODES},
     lab_run::{LabChaosRunPlan, nodes_and_vms},
     live_run,
     output::evidence::unused_dir,
@@ -41,6 +42,10 @@ pub struct ChaosRunOptions {
     /// Stop at the first broken rule, instead of continuing with the remaining faults; needs --lab.
     #[arg(long, requires = "lab", conflicts_with_all = ["via", "accept", "without", "dry_run"])]
     pub fail_fast: bool,
+    /// Give the lab six nodes in three racks, with two links, and add hardware failures to the random faults: uplink,
+    /// link, pool-lost, rack and dead; needs --lab.
+    #[arg(long, requires = "lab")]
+    pub self_healing: bool,
     /// Comma-separated `ssh` hosts of the cluster's nodes. Without this option: the local node, which is then excluded
     /// from faults.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
@@ -114,13 +119,17 @@ impl ChaosRunOptions {
         program: PathBuf,
         guest: PathBuf,
     ) -> Result<(LabChaosRunPlan, FaultSchedule), ChaosRunSetupError> {
-        let file = self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile::default()), read)?;
+        let within = if self.self_healing { OutageLimits::with_uplink_faults() } else { OutageLimits::default() };
+        let file =
+            self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile { within, ..ScenarioFile::default() }), read)?;
         let mut commands = file.faults.iter().filter_map(|entry| entry.command.as_deref());
         let snapshots = commands.any(|command| kind_of(command) == Ok(ChaosOperatorJobKind::Snapshot));
+        let self_healing = self.self_healing || file.faults.iter().any(|entry| entry.site.is_some());
         let config = TestbedConfig {
             program,
             guest,
-            nodes: NODES,
+            nodes: if self_healing { SITE_NODES } else { NODES },
+            self_healing,
             pools_dir: POOLS_DIR.into(),
             busy: false,
             vms: crate::lab::guest_definitions::PROTECTED_GUESTS,
@@ -135,7 +144,7 @@ impl ChaosRunOptions {
             return Err(ChaosRunSetupError::Incompatible("a lab has its own VMs; remove `[[canary]]`".to_owned()));
         }
         if let Some(reason) =
-            find_incompatibility(&file, &nodes, &vms, &ClusterInventory::expected(NODES, guests(config.vms)))
+            find_incompatibility(&file, &nodes, &vms, &ClusterInventory::expected(config.nodes, guests(config.vms)))
         {
             return Err(ChaosRunSetupError::Incompatible(reason));
         }
@@ -143,7 +152,9 @@ impl ChaosRunOptions {
         let (time, out) = (self.time_for(&file), self.out_for(seed));
         let plan =
             LabChaosRunPlan { config, time, seed, limits: file.within, out, stop: self.fail_fast, verbose: false };
-        Ok((plan, FaultSchedule::FaultScript(Box::new(ScenarioPlayback::new(file, seed, &nodes, &vms).in_lab()))))
+        let script = ScenarioPlayback::new(file, seed, &nodes, &vms);
+        let script = if self_healing { script.in_site_lab() } else { script.in_lab() };
+        Ok((plan, FaultSchedule::FaultScript(Box::new(script))))
     }
 
     /// The configuration, scenario and seed of a run on real hosts. `program` is `pollux`, `socket` the path of a

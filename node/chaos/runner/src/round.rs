@@ -1,9 +1,6 @@
 //! One round: start the operator's jobs, inject the fault, wait for recovery, and record it all.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::{thread, time::Duration};
 
 use crate::{
     cluster_status::inventory::{ClusterInventory, EXTRA_VOLUME, split_args, to_args},
@@ -63,10 +60,9 @@ pub fn play(
         testbed.sizes[guest] = size;
     }
 
-    let since = Instant::now();
-    let after = match recovery_wait::wait_healthy(testbed) {
-        Ok(Some(inventory)) => {
-            recorded.again = PostFaultRecoveryResult::After(whole_ms(since.elapsed()));
+    let after = match recovery_wait::recover(testbed, &round.fault) {
+        Ok(Some((inventory, took))) => {
+            recorded.again = PostFaultRecoveryResult::After(whole_ms(took));
             Some(inventory)
         }
         Ok(None) => None,

@@ -21,7 +21,7 @@ mod proposals;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_link::PeerAddress;
+use pollux_link::{LinkPurpose, PeerAddress};
 use pollux_replication::{
     ConsoleLog, ExpectedSourceSession, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch,
     ReplicationServices, ReplicationSink, ReplicationSourceParams, STREAMS, STREAMS_MAX, refuse,
@@ -619,7 +619,7 @@ impl VmActor {
             }
             VmEffect::Pair { op, to, generation } => {
                 self.begin_session();
-                if let Some(params) = self.source_params(op, to, generation) {
+                if let Some(params) = self.source_params(op, to, generation, LinkPurpose::Lockstep) {
                     self.primary.insert(LockstepPrimary::start(params)).set_limits(self.terms);
                 }
             }
@@ -724,13 +724,19 @@ impl VmActor {
     fn connect(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
         self.begin_session();
         self.progress = None;
-        if let Some(params) = self.source_params(op, to, generation) {
+        if let Some(params) = self.source_params(op, to, generation, LinkPurpose::Migration) {
             self.source = Some(MigrationSource::start(params, bandwidth));
         }
     }
 
     /// The parameters of a session with `to`; `None` if it cannot begin, which is reported to the core.
-    fn source_params(&self, op: OpId, to: Owner, generation: Generation) -> Option<ReplicationSourceParams> {
+    fn source_params(
+        &self,
+        op: OpId,
+        to: Owner,
+        generation: Generation,
+        purpose: LinkPurpose,
+    ) -> Option<ReplicationSourceParams> {
         let Some(guest) = self.guest() else {
             self.fail_later(VmEvent::SessionLost("the machine is gone".into()));
             return None;
@@ -751,7 +757,7 @@ impl VmActor {
         };
         let to = PeerAddress { node: to.node, address };
         Some(ReplicationSourceParams {
-            services: self.shared.services(),
+            services: self.shared.services(purpose),
             guest,
             header,
             to,
@@ -766,7 +772,7 @@ impl VmActor {
         sink: impl FnOnce(ReplicationServices, ExpectedSourceSession, mpsc::Sender<VmEvent>) -> ReplicationSink,
     ) {
         self.begin_session();
-        self.sink = Some(sink(self.shared.services(), expected, self.reporter.clone()));
+        self.sink = Some(sink(self.shared.services(LinkPurpose::Migration), expected, self.reporter.clone()));
         std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
     }
 

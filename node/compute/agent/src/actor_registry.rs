@@ -158,7 +158,15 @@ impl VmActorRegistry {
         let asked = Instant::now();
         self.shared.log.catch_up(READ_TIMEOUT).await.map_err(VmRequestError::Log)?;
         let commit_ms = millis(asked.elapsed());
-        Ok(migration_forecast_sample::take(&self.shared.services(), guest, vm, self.shared.me, to, commit_ms).await?)
+        Ok(migration_forecast_sample::take(
+            &self.shared.services(pollux_link::LinkPurpose::Migration),
+            guest,
+            vm,
+            self.shared.me,
+            to,
+            commit_ms,
+        )
+        .await?)
     }
 
     /// Starts a failover of `vm` to its secondary: orderly, or, if `hard`, by killing the guest's process.

@@ -111,10 +111,15 @@ impl VmActorSharedContext {
     }
 
     /// The services for sessions.
-    fn services(&self) -> ReplicationServices {
+    fn services(&self, purpose: pollux_link::LinkPurpose) -> ReplicationServices {
         let clock = self.clock;
         let now = Arc::new(move || clock.now());
-        ReplicationServices { endpoint: self.endpoint.clone(), bulk: self.bulk.clone(), tasks: self.tasks.clone(), now }
+        ReplicationServices {
+            endpoint: self.endpoint.for_purpose(purpose),
+            bulk: self.bulk.clone(),
+            tasks: self.tasks.clone(),
+            now,
+        }
     }
 
     fn next_id(&self) -> OpId {

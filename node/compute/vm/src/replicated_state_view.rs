@@ -73,9 +73,9 @@ impl VmReplicatedState {
     pub fn from_state(state: &ClusterState, index: u64, vm: VmId) -> Self {
         let record = state.vms.get(&vm).map(|vm| {
             let operation = vm.display_phase().migration().and_then(|(op, _, _)| state.operations.get(&op));
-            let migration_options = operation.and_then(|operation| match &operation.kind {
-                OperationKind::Migrate { options, .. } => Some(*options),
-                OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
+            let migration_options = operation.and_then(|operation| {
+                let OperationKind::Migrate { options, .. } = operation.kind else { return None };
+                Some(options)
             });
             let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
             VmRecordForActor {

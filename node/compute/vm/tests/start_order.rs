@@ -22,7 +22,14 @@ struct SingleNodeClusterLog {
 impl SingleNodeClusterLog {
     fn accept(&mut self, command: Command) -> ApplyOutcome {
         self.index += 1;
-        let proposal = Proposal { user: None, id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
+        let proposal = Proposal {
+            user: None,
+            trigger: None,
+            id: OpId(u128::from(self.index).to_be_bytes()),
+            by: N1,
+            at: 0,
+            command,
+        };
         self.state.apply(self.index, &proposal).outcome.into_result().expect("it is accepted")
     }
 

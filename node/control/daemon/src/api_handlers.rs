@@ -44,6 +44,8 @@ use crate::{
 const READ_TIMEOUT_MS: u64 = 5_000;
 /// Maximum lifetime of a join token in seconds: a week.
 const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
+/// Most nodes that a join token names.
+const TOKEN_ADDRESSES_MAX: usize = 4;
 
 impl DaemonApiService {
     async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
@@ -53,16 +55,20 @@ impl DaemonApiService {
         }
     }
 
-    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs and clock skew.
+    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and clock skew.
     async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
         let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
         let requests = nodes.iter().map(|node| crate::nodes::clock_skew::query_node(&self.0, node.id));
         let (reports, clocks): (Vec<_>, Vec<_>) = futures::future::join_all(requests).await.into_iter().unzip();
         let clocks = nodes.iter().zip(clocks).filter_map(|(node, ahead)| Some((node.name.clone(), ahead?))).collect();
-        let mut problems: Vec<Problem> = reports
-            .into_iter()
-            .flat_map(|reports| crate::monitoring::problems::guest_problems(state, reports))
-            .collect();
+        let failed = nodes
+            .iter()
+            .zip(&reports)
+            .flat_map(|(node, it)| it.failed_links.iter().map(|(peer, link)| (node.id, *peer, *link)));
+        let mut problems = crate::nodes::links::problems(state, down, failed);
+        problems.extend(
+            reports.into_iter().flat_map(|reports| crate::monitoring::problems::guest_problems(state, reports)),
+        );
         problems.extend(crate::nodes::clock_skew::problems(clocks));
         problems
     }
@@ -87,7 +93,14 @@ impl DaemonApiService {
             OperationKind::Migrate { vm, from, .. } if operation.ended.is_none() => {
                 rpc_client::query(&self.0, from, ask::VmStatus(vm)).await.unwrap_or_default().progress
             }
-            OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
+            OperationKind::Rebuild { volume, to, .. } if operation.ended.is_none() => {
+                self.rebuild_progress(state, volume, to).await
+            }
+            OperationKind::Migrate { .. }
+            | OperationKind::MoveVolume { .. }
+            | OperationKind::Drain { .. }
+            | OperationKind::Rebuild { .. }
+            | OperationKind::Balance => None,
         };
         let status = self.consensus().status();
         ApiViewBuilder { state, consensus: &status, health: None }.operation(operation, progress)
@@ -219,17 +232,22 @@ impl Cluster for DaemonApiService {
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let mut problems = crate::monitoring::problems::collect(&state, &status, &nodes, quorum);
         let down = down_nodes(health.as_ref());
-        let (space, compared, troubles) = tokio::join!(
-            self.pool_space(&state, &down),
+        let seen = self.observations(&health);
+        let (pools, compared, troubles) = tokio::join!(
+            self.pool_reports(&state, &seen),
             self.comparisons(&state, &down),
             self.reported_problems(&state, &down)
         );
+        let (space, healing) = (storage::space_by_pool(&pools), self.healing_status(&state, seen, &pools).await);
         problems.extend(storage::volume_problems(&state, &down, &space));
+        problems.extend(healing.problems);
+        problems.extend(storage::failed_pool_problems(&state, &pools));
         problems.extend(storage::capacity_problems(&state, &space));
         problems.extend(storage::scrub_problems(&state, &compared));
         problems.extend(troubles);
         let (gaps, cannot_restart) = crate::monitoring::problems::ha_problems(&state, &down, self.0.wall.now());
         problems.extend(gaps);
+        problems.extend(crate::notifications::problems(&state));
         let applied = self.consensus().watch().borrow().applied;
         Ok(ClusterView {
             id: self.0.identity.cluster().to_string(),
@@ -257,6 +275,9 @@ impl Cluster for DaemonApiService {
             cannot_restart,
             failovers: builder.failovers(),
             unprotected: crate::views::unprotected(state.vms.values(), pollux_agent::host_ms()),
+            healing: healing.tasks,
+            racks: crate::healing::status::racks(&state, &down, &status.voters.iter().copied().collect()),
+            notes: crate::healing::status::notes(&state, &down),
         })
     }
 
@@ -275,7 +296,10 @@ impl Cluster for DaemonApiService {
             )
             .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
         }
-        let addresses: Vec<_> = state.nodes.values().filter(|node| node.authority).map(|node| node.address).collect();
+        let mut holders: Vec<&Node> = state.nodes.values().filter(|node| node.authority).collect();
+        // The joining host tries them in this order.
+        holders.sort_by_key(|node| state.availability.down.contains(&node.id));
+        let addresses: Vec<_> = holders.into_iter().take(TOKEN_ADDRESSES_MAX).map(|node| node.address).collect();
         if addresses.is_empty() {
             return Err(ApiError::new(ErrorCode::NoCaKey, "no node has the cluster's CA key, so no host can join"));
         }
@@ -440,7 +464,11 @@ impl Cluster for DaemonApiService {
             .collect();
         lately.reverse();
         let down = down_nodes(health.as_ref());
-        let space = self.pool_space(&state, &down).await;
+        let seen = self.observations(&health);
+        let pools = self.pool_reports(&state, &seen).await;
+        let (space, mut healing) =
+            (storage::space_by_pool(&pools), self.healing_status(&state, seen, &pools).await.tasks);
+        healing.retain(|task| task.vm.as_ref() == Some(&vm.spec.name));
         let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
         let mut troubles: Vec<Problem> =
             disks.filter_map(|volume| storage::volume_problem(&state, volume, &down, &space)).collect();
@@ -459,6 +487,7 @@ impl Cluster for DaemonApiService {
             held,
             nodes,
             troubles,
+            healing,
             lately,
         })
     }

@@ -70,8 +70,17 @@ impl DaemonApiService {
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<(OpId, ApplyOutcome), ApiError> {
+        self.propose_because(command, None).await
+    }
+
+    /// With a `trigger`, the cluster proposes it by itself, for that reason.
+    pub(crate) async fn propose_because(
+        &self,
+        command: Command,
+        trigger: Option<String>,
+    ) -> Result<(OpId, ApplyOutcome), ApiError> {
         let id = self.0.minter().next_id();
-        let (outcome, index) = propose(&self.0, id, command).await?;
+        let (outcome, index) = submit(&self.0, Proposal { trigger, ..proposal(&self.0, id, command) }, None).await?;
         self.wait_applied(index).await;
         Ok((id, outcome))
     }
@@ -95,7 +104,14 @@ pub(crate) async fn wait_applied(daemon: &DaemonContext, index: u64) {
 pub(crate) fn proposal(daemon: &DaemonContext, id: OpId, command: Command) -> Proposal {
     // Fault injection uses the host clock, which injected faults do not skew.
     let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
-    Proposal { id, by: daemon.identity.node(), at, user: caller::current().map(|user| user.name), command }
+    Proposal {
+        id,
+        by: daemon.identity.node(),
+        at,
+        user: caller::current().map(|user| user.name),
+        trigger: None,
+        command,
+    }
 }
 
 /// Applies the commands to a copy of the state without proposing them. Fails with the first refusal.
@@ -199,6 +215,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         Refusal::NoSuchVolume(_) => error(ErrorCode::VolumeNotFound),
         Refusal::NoSuchOperation(_) => error(ErrorCode::OperationNotFound),
         Refusal::NoSuchUser(_) => error(ErrorCode::UserNotFound),
+        Refusal::NoSuchChannel(_) => error(ErrorCode::ChannelNotFound).todo("see `pollux notify list`"),
         Refusal::NoSuchReplica { volume, .. } => error(ErrorCode::ReplicaNotFound).volume(volume),
         Refusal::Invalid { .. } => error(ErrorCode::InvalidArgument),
         Refusal::Founding(_) => error(ErrorCode::FailedPrecondition),

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use pollux_agent::{IdGenerator, VmActorRegistry, WallClock, platform::HostHypervisorBackend};
+use pollux_healing::uplinks::UplinkTracker;
 use pollux_image::QemuImg;
 use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint};
 use pollux_pools::NodeStorage;
@@ -36,13 +37,15 @@ pub(crate) struct DaemonContext {
     pub(crate) identity: NodeTlsIdentity,
     /// Its state directory.
     pub(crate) dir: StateDir,
-    pub(crate) authority: Option<ClusterCa>,
+    /// The cluster's CA key, once this node has it.
+    pub(crate) authority: OnceLock<ClusterCa>,
     pub(crate) consensus: Consensus,
     pub(crate) endpoint: QuicEndpoint,
     pub(crate) host: Arc<dyn HostHypervisorBackend>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) metrics: PrometheusHandle,
     pub(crate) usage_history: Mutex<UsageHistory>,
+    pub(crate) uplinks: Mutex<UplinkTracker>,
     pub(crate) image_tool: QemuImg,
     pub(crate) transfers: ImportExportJobs,
     pub(crate) uploads: UploadedImageStore,

@@ -6,4 +6,4 @@ mod uploads;
 
 pub(crate) use active_fault_slot::{ActiveFaultSlot, LocalInjectedFault};
 pub(crate) use progress::{ImportExportJobs, ReplicaVerifyJobs, TransferProgress};
-pub(crate) use uploads::UploadedImageStore;
+pub(crate) use uploads::{UploadedImageStore, display_paths};

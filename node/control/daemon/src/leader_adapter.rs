@@ -1,17 +1,18 @@
 //! Implements the daemon interface that the [leader tasks](pollux_leader) use.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::BoxFuture;
-use pollux_api::MigrateVm;
+use pollux_api::{BLACKOUT_MS_DEFAULT, MigrateVm, MigrationStorageMode};
+use pollux_healing::{Observations, balance::CpuLoad};
 use pollux_http::Cluster as _;
-use pollux_leader::{LeaderContext, NodeHealthMap};
+use pollux_leader::{AutomaticMigration, LeaderContext, NodeHealthMap};
 use pollux_raft::Consensus;
 use pollux_state::{
-    ClusterState, Command, Proposal, UnixMs,
+    ClusterState, Command, Proposal, UnixMs, VmCommand,
     id::{NodeId, VmId},
     node::Node,
-    operation::VolumeMigratingWithVm,
+    operation::{MigrationOptions, VolumeMigratingWithVm},
     placement::VmScheduler,
     vm::{Vm, VmSpec},
 };
@@ -20,6 +21,7 @@ use pollux_wire::rpc_error_codes::BoxError;
 use crate::{
     api_helpers::{self, DaemonApiService},
     peers::{rpc::ask, rpc_client},
+    storage::StorageMigrationOptions,
     vms::secondary_candidates,
 };
 
@@ -61,8 +63,40 @@ impl LeaderContext for DaemonApiService {
         })
     }
 
-    fn is_isolated<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, bool> {
-        Box::pin(async move { !rpc_client::check_uplinks(&self.0, on, spec).await.cut_off.is_empty() })
+    fn cut_off_bridges<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move { rpc_client::check_uplinks(&self.0, on, spec).await.cut_off.into_keys().collect() })
+    }
+
+    fn observe_storage<'a>(&'a self, state: &'a ClusterState, seen: &'a mut Observations) -> BoxFuture<'a, ()> {
+        Box::pin(async move { self.add_storage(state, &self.pool_reports(state, seen).await, seen).await })
+    }
+
+    fn cpu_load<'a>(&'a self, state: &'a ClusterState, seen: &'a Observations) -> BoxFuture<'a, CpuLoad> {
+        Box::pin(self.measure_cpu(state, seen))
+    }
+
+    fn migrate_automatically(&self, migration: AutomaticMigration) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            let AutomaticMigration { vm, from, to, trigger, is_urgent } = migration;
+            let (state, health) = (self.state().await, self.health().await);
+            let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == from));
+            let (vm, to) = vm.zip(state.nodes.get(&to)).ok_or("the VM has left its host, or the target was removed")?;
+            let is_remote = is_urgent && state.unsynced_volume_on(&vm.spec, to.id).is_some();
+            let storage = if is_remote { MigrationStorageMode::RemoteStorage } else { MigrationStorageMode::Auto };
+            let along = self
+                .checker(&state, &health)
+                .check_migration(vm, to, &StorageMigrationOptions { storage, pool: None })
+                .await?;
+            let options = MigrationOptions {
+                blackout_ms_max: BLACKOUT_MS_DEFAULT,
+                bandwidth: None,
+                throttle: is_urgent,
+                warm: false,
+            };
+            let command = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along };
+            self.propose_because(command.into(), Some(trigger)).await?;
+            Ok(())
+        })
     }
 
     fn secondary_blocker<'a>(

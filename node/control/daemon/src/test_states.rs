@@ -25,6 +25,9 @@ pub(crate) fn three_nodes() -> ClusterState {
             labels: [].into(),
             drain: None,
             witness: false,
+            rack: None,
+            lost_uplinks: Default::default(),
+            links: Default::default(),
         };
         let pool = Pool { id: PoolId(id), node: node.id, name: "fast".into(), path: "/srv/fast".into(), since: 0 };
         state.nodes.insert(node.id, node);

@@ -96,6 +96,8 @@ impl ApiViewBuilder<'_> {
             tracking: if info.tracking_refused.is_empty() { "ok".into() } else { info.tracking_refused.clone() },
             lacks: info.missing_reasons().map(str::to_owned).collect(),
             labels: node.labels.iter().cloned().collect(),
+            rack: node.rack.clone(),
+            links: crate::nodes::links::views(node),
             drain: node.drain.as_ref().map(|drain| api::DrainView {
                 operation: drain.op.to_string(),
                 since: drain.since,
@@ -198,7 +200,11 @@ impl ApiViewBuilder<'_> {
         let must_replace = match self.state.replace_reason(vm) {
             // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
             Some(ReplaceSecondaryReason::Prefers(node)) => pair.since <= vm.protection_asked && !is_unresponsive(node),
-            Some(ReplaceSecondaryReason::Drained | ReplaceSecondaryReason::LosesReplica) => true,
+            Some(
+                ReplaceSecondaryReason::Drained
+                | ReplaceSecondaryReason::LosesReplica
+                | ReplaceSecondaryReason::LostUplink,
+            ) => true,
             None => false,
         };
         api::SecondaryView {
@@ -253,6 +259,8 @@ impl ApiViewBuilder<'_> {
                 }
             }
             OperationKind::Drain { .. } => "emptying",
+            OperationKind::Rebuild { .. } => "copying",
+            OperationKind::Balance => "balancing",
         }
     }
 
@@ -268,7 +276,9 @@ impl ApiViewBuilder<'_> {
             OperationKind::Migrate { from, to, options, .. } => {
                 (api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
             }
-            OperationKind::MoveVolume { from_place, to_place, .. } => {
+            OperationKind::Balance => (api::OperationKind::Balance, String::new(), String::new(), None),
+            OperationKind::MoveVolume { from_place, to_place, .. }
+            | OperationKind::Rebuild { from_place, to_place, .. } => {
                 (api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
             }
             OperationKind::Drain { node_name, .. } => {
@@ -284,9 +294,13 @@ impl ApiViewBuilder<'_> {
                 (Some(api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
             }
             Some(OperationResult::Cancelled) => (Some(api::OperationResult::Cancelled), None, None),
-            Some(OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied) => {
-                (Some(api::OperationResult::Succeeded), None, None)
-            }
+            Some(
+                OperationResult::VolumeMoved(_)
+                | OperationResult::Relocated
+                | OperationResult::Emptied
+                | OperationResult::Rebuilt
+                | OperationResult::Balanced,
+            ) => (Some(api::OperationResult::Succeeded), None, None),
         };
         api::OperationView {
             id: operation.id.to_string(),
@@ -313,8 +327,18 @@ impl ApiViewBuilder<'_> {
                     let there = self.state.vms.values().filter(|vm| vm.is_on(node));
                     there.map(|vm| vm.spec.name.clone()).collect()
                 }
-                OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } => Vec::new(),
+                OperationKind::Migrate { .. }
+                | OperationKind::MoveVolume { .. }
+                | OperationKind::Rebuild { .. }
+                | OperationKind::Balance => Vec::new(),
             },
+            volumes_left: if let (OperationKind::Drain { node, .. }, None) = (&operation.kind, &operation.ended) {
+                self.state.volumes_blocking_drain(*node).map(|volume| volume.name.clone()).collect()
+            } else {
+                Vec::new()
+            },
+            rebuild: matches!(operation.kind, OperationKind::Rebuild { .. }),
+            trigger: operation.trigger.clone(),
         }
     }
 
@@ -421,6 +445,7 @@ fn failure_code(kind: api::OperationKind, reason: &str) -> api::ErrorCode {
         api::OperationKind::Migrate => api::ErrorCode::MigrationFailed,
         api::OperationKind::MoveVolume => api::ErrorCode::StorageMigrationFailed,
         api::OperationKind::Drain => api::ErrorCode::DrainFailed,
+        api::OperationKind::Balance | api::OperationKind::Unknown => api::ErrorCode::OperationFailed,
     }
 }
 

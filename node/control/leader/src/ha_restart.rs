@@ -11,10 +11,9 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use pollux_raft::{LivenessVerdict, NodeHealth};
 use pollux_state::{
-    ClusterState, UnixMs, VmCommand,
+    ClusterState, VmCommand,
     failover_history::MeasuredHaRestartDelays,
-    ha_settings::HaSuspension,
-    id::{Incarnation, NodeId, VmId},
+    id::{NodeId, VmId},
     limits::LEASE_MS,
     placement::{VmScheduler, by_priority},
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
@@ -73,7 +72,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         let lost = state.vms.values().filter(|vm| is_eligible(vm) && needs_new_host(vm, &down, &tried));
         let lost = lost.filter(|vm| !is_in_grace_period(vm, &health));
         let lost = by_priority(lost.filter(|vm| !retry_at.contains_key(&vm.id)));
-        let halt = if lost.is_empty() { None } else { suspension(&state, &down, daemon.now()) };
+        let halt = if lost.is_empty() { None } else { state.suspension(&down, daemon.now()) };
         if halt != suspended {
             if let Some(halt) = halt {
                 tracing::warn!(?halt, vms = lost.len(), "HA restarts of VMs on unresponsive hosts are suspended");
@@ -100,17 +99,6 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
 #[must_use]
 pub fn down_nodes<'a>(health: impl IntoIterator<Item = &'a NodeHealth>) -> BTreeSet<NodeId> {
     health.into_iter().filter(|node| node.verdict == LivenessVerdict::Down).map(|node| node.node).collect()
-}
-
-/// The reason why HA restarts are suspended at `now`, if any.
-#[must_use]
-pub fn suspension(state: &ClusterState, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
-    // An unresponsive drained host is being upgraded, not dead.
-    let started =
-        state.nodes.values().filter(|node| node.incarnation != Incarnation::default() && node.drain.is_none());
-    let started: Vec<NodeId> = started.map(|node| node.id).collect();
-    let down = started.iter().filter(|node| down.contains(node)).count();
-    state.healing.suspension(now, down, started.len())
 }
 
 fn is_eligible(vm: &Vm) -> bool {
@@ -244,7 +232,7 @@ async fn first_fit(round: &HaRestartPollContext<'_>, vm: &Vm, candidates: Vec<No
     for to in candidates {
         if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
             tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
-        } else if daemon.is_isolated(to, &vm.spec).await {
+        } else if !daemon.cut_off_bridges(to, &vm.spec).await.is_empty() {
             isolated.push(to);
             if isolated.len() == ISOLATED_MAX {
                 break;

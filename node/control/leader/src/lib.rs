@@ -4,6 +4,9 @@
 //!   ha_restart     restarts the VMs of unresponsive hosts on other nodes
 //!   pairing        finds secondaries for lockstep VMs
 //!   draining       migrates VMs off nodes that are being drained
+//!   rebuilding     replaces lost replicas, and migrates replicas off nodes that are being drained
+//!   evacuating     migrates protected VMs off hosts that have lost an uplink, a pool or their log
+//!   balancing      evens out the hosts' load, on request or automatically
 //!   availability   records events about failed hosts and, on any voter, a lost quorum
 //! ```
 //! Every daemon runs these tasks all the time ([`lead`]), but they act only while its node is the leader. All their
@@ -11,22 +14,33 @@
 //!
 //! **In:** the applied state and node health. **Out:** proposals; the affected nodes see the entries and act.
 //!
-//! [`pollux_state::placement`] ranks the nodes. Host-local information comes through the trait [`LeaderContext`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
+//! [`pollux_state::placement`] ranks the nodes, and [`pollux_healing`] plans. Host-local information comes through the
+//! trait [`LeaderContext`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
 
 mod availability_events;
+mod balancing;
 pub mod draining;
+mod evacuating;
 mod former_lockstep_peers;
 pub mod ha_restart;
 mod last_contact;
 mod lockstep_pairing;
+mod rebuilding;
 mod secondary_replacement;
+mod streaks;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
+use pollux_healing::{Observations, balance::CpuLoad};
 use pollux_raft::{Consensus, NodeHealth};
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
+    feature_level::HEALING_SINCE,
     id::{NodeId, VmId},
     node::Node,
     operation::VolumeMigratingWithVm,
@@ -37,6 +51,21 @@ use pollux_wire::rpc_error_codes::BoxError;
 
 /// The leader's view of the nodes' health. `None`: the leader could not be asked.
 pub type NodeHealthMap = Option<BTreeMap<NodeId, NodeHealth>>;
+
+/// A live migration that the cluster starts by itself.
+#[derive(Debug, Clone)]
+pub struct AutomaticMigration {
+    /// The VM.
+    pub vm: VmId,
+    /// The node on which it was seen.
+    pub from: NodeId,
+    /// The target.
+    pub to: NodeId,
+    /// The reason.
+    pub trigger: String,
+    /// True if it must leave soon: the guest may be throttled, and uses missing volumes over the network.
+    pub is_urgent: bool,
+}
 
 /// The daemon's services for the leader tasks.
 ///
@@ -67,10 +96,23 @@ pub trait LeaderContext: Send + Sync {
     /// The reason why a node cannot start such a VM now, as its own daemon says. `None`: it can.
     fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>>;
 
-    /// True if such a VM would start on a node, but nobody outside that host could reach it.
-    fn is_isolated<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, bool> {
-        Box::pin(async move { false })
+    /// The bridges through which nobody outside a host could reach such a VM.
+    fn cut_off_bridges<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move { BTreeSet::new() })
     }
+
+    /// Adds what the nodes report about their pools and replicas right now.
+    fn observe_storage<'a>(&'a self, _: &'a ClusterState, _: &'a mut Observations) -> BoxFuture<'a, ()> {
+        Box::pin(async move {})
+    }
+
+    /// The CPU load in the last minutes.
+    fn cpu_load<'a>(&'a self, _: &'a ClusterState, _: &'a Observations) -> BoxFuture<'a, CpuLoad> {
+        Box::pin(async move { CpuLoad::default() })
+    }
+
+    /// Checks and begins a live migration that no user has asked for.
+    fn migrate_automatically(&self, migration: AutomaticMigration) -> BoxFuture<'_, Result<(), BoxError>>;
 
     /// The reason why a node cannot be the secondary of a lockstep VM now. `None`: it can.
     fn secondary_blocker<'a>(
@@ -119,7 +161,43 @@ pub async fn lead(daemon: &dyn LeaderContext) {
         lockstep_pairing::run(daemon),
         ha_restart::run(daemon),
         draining::run(daemon),
+        rebuilding::run(daemon),
+        evacuating::run(daemon),
+        balancing::run(daemon),
         availability_events::watch_hosts(daemon),
         availability_events::watch_quorum(daemon)
     );
+}
+
+/// Waits for the next entry or for `interval`, and returns the state if this node leads a cluster that can heal.
+async fn next_state_as_leader(
+    daemon: &dyn LeaderContext,
+    applied: &mut u64,
+    interval: Duration,
+) -> Option<Arc<ClusterState>> {
+    /// Limits the rate of planning while entries arrive in a burst.
+    const PAUSE: Duration = Duration::from_millis(100);
+    tokio::time::sleep(PAUSE).await;
+    let mut watch = daemon.consensus().watch();
+    // Either outcome calls for a new look at the state.
+    let _ = tokio::time::timeout(interval, watch.wait_for(|view| view.applied != *applied)).await;
+    let view = watch.borrow().clone();
+    *applied = view.applied;
+    let leads = *daemon.consensus().leader().borrow() == Some(daemon.node());
+    (leads && view.state.level >= HEALING_SINCE).then_some(view.state)
+}
+
+/// The time and the health of the nodes; `None` if no quorum confirms them.
+async fn observe(daemon: &dyn LeaderContext) -> Option<Observations> {
+    Some(Observations { nodes: daemon.read_health().await?, now: daemon.now(), ..Observations::default() })
+}
+
+/// Proposes a command on the cluster's own initiative, and waits until this node has applied it.
+async fn propose_because(daemon: &dyn LeaderContext, command: Command, trigger: String) -> Result<(), BoxError> {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let proposal = Proposal { trigger: Some(trigger), ..daemon.proposal(command) };
+    let applied = daemon.consensus().propose(proposal, TIMEOUT).await?;
+    tokio::time::timeout(TIMEOUT, daemon.consensus().watch().wait_for(|view| view.applied >= applied.index)).await??;
+    applied.outcome.into_result()?;
+    Ok(())
 }

@@ -51,6 +51,15 @@ pub struct ClusterView {
     /// Time without protection, summed over all existing VMs. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected: Option<crate::UnprotectedTimeView>,
+    /// What the cluster is doing by itself, or is about to do.
+    #[serde(default)]
+    pub healing: Vec<crate::HealingTaskView>,
+    /// The racks.
+    #[serde(default)]
+    pub racks: Vec<crate::RackView>,
+    /// Risks that are not problems, each with its remedy.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 /// Request for a join token.

@@ -63,6 +63,10 @@ pub enum ProblemCode {
     NoDirtyTracking,
     /// A host cannot fence NICs.
     NoFence,
+    /// A host's bridge has lost its uplink.
+    UplinkLost,
+    /// One of a node's links to the others has failed.
+    LinkDown,
     /// The VMs of a host may use more memory than it has.
     MemoryOvercommitted,
     /// A user has paused automatic restarts.
@@ -99,10 +103,16 @@ pub enum ProblemCode {
     VolumeIncomplete,
     /// A comparison found differences between replicas.
     ReplicasDiffer,
+    /// A lost replica cannot be rebuilt.
+    RebuildBlocked,
+    /// A pool cannot be used.
+    PoolFailed,
     /// A pool is nearly full.
     PoolSpaceLow,
     /// A pool is full.
     PoolFull,
+    /// A notification channel cannot be reached.
+    NotificationFailed,
     /// A node has an injected fault.
     FaultInjected,
     /// A node cannot carry out the requested fault.

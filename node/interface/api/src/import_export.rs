@@ -110,7 +110,7 @@ pub enum TransferKind {
     Export,
 }
 
-/// An import or an export. It runs on one node, and ends with that node's daemon.
+/// An import or an export. It runs on one node, and starts over if that node's daemon is restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "TransferView")]
 pub struct ImportExportJobView {

@@ -30,6 +30,8 @@ mod host_check;
 mod import_export;
 mod migration;
 mod node;
+mod node_links;
+mod notifications;
 mod operation;
 mod placement_explanation;
 mod pool;
@@ -38,6 +40,7 @@ mod replica_verification;
 pub mod request_codec;
 mod resource_usage;
 mod scheduling;
+mod self_healing;
 pub mod size;
 mod snapshot;
 mod update_requests;
@@ -77,6 +80,8 @@ pub use node::{
     LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, RemoveNode,
     RemovedView,
 };
+pub use node_links::{AddNodeLink, LinkTraffic, NodeLinkView};
+pub use notifications::{AddNotifyChannel, NotificationItem, NotificationKind, NotificationMessage, NotifyChannelView};
 pub use operation::{
     DowntimeBreakdownView, MigrationStatsView, OperationKind, OperationResult, OperationView, ProgressView,
     StorageMigrationStatsView,
@@ -92,6 +97,9 @@ pub use resource_usage::{ResourceUsageSample, UsageView};
 pub use scheduling::{
     BalanceVmsRequest, DrainNode, DrainPlan, DrainView, HealingView, LoadBalancePlanView, PlannedBalanceMigration,
     SetHaRestartMode, SetNodeLabelsRequest, SetVmAffinity, VmDrainPlanView,
+};
+pub use self_healing::{
+    ClusterSettingsView, HealingTaskState, HealingTaskView, RackView, SetClusterSettings, SetNodeRack,
 };
 pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
 pub use update_requests::{AcceptStaleReplicaRequest, RenameVolume, RestartVm, SetVolume};

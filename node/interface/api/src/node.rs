@@ -40,7 +40,7 @@ pub enum RaftLogHealthView {
     Ok,
     /// It works, but its disk is low on space.
     Low,
-    /// It cannot be written. The node accepts no changes until it can; its VMs keep running.
+    /// It cannot be written. The node does not vote until it can; its VMs keep running.
     Failed,
     /// There is no leader to ask.
     #[default]
@@ -113,6 +113,12 @@ pub struct NodeView {
     /// Labels for affinity rules.
     #[serde(default)]
     pub labels: Vec<String>,
+    /// Its rack.
+    #[serde(default)]
+    pub rack: Option<String>,
+    /// Its network links besides `address`.
+    #[serde(default)]
+    pub links: Vec<crate::NodeLinkView>,
     /// Set while the node is drained: it takes no VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,

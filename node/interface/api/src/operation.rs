@@ -10,10 +10,15 @@ use crate::ErrorCode;
 pub enum OperationKind {
     /// Migration of a VM to another node.
     Migrate,
-    /// Storage migration of a replica to another pool.
+    /// Storage migration of a replica to another pool, or its rebuild there.
     MoveVolume,
     /// Drain of a node; each VM migration is a separate operation.
     Drain,
+    /// Balancing of the hosts; each VM migration is a separate operation.
+    Balance,
+    /// A value of a newer daemon.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Result of an operation.
@@ -35,7 +40,7 @@ pub struct OperationView {
     pub id: String,
     /// Kind of the operation.
     pub kind: OperationKind,
-    /// The VM; for a storage migration the volume, for a drain the node.
+    /// The VM; for a storage migration the volume, for a drain the node; empty for balancing.
     pub vm: String,
     /// Source node; for a storage migration, the source as `NODE:POOL`.
     pub from: String,
@@ -52,7 +57,7 @@ pub struct OperationView {
     /// Phase in the cluster state, available even if the nodes do not respond: `mirroring` until the volumes are at the
     /// target, `queued` until both nodes have a free migration slot, `moving` until the switchover commits, then
     /// `arriving`, `ended`. A storage migration: `copying`, `comparing`, `kept` (it can still be undone), `ended`. A
-    /// drain: `emptying`, `ended`.
+    /// drain: `emptying`, `ended`. Balancing: `balancing`, `ended`.
     #[serde(default)]
     pub phase: String,
     /// True if a user has cancelled it.
@@ -78,6 +83,15 @@ pub struct OperationView {
     /// For a drain, the VMs that are still on the node.
     #[serde(default)]
     pub left: Vec<String>,
+    /// For a drain that takes replicas along, the volumes that still have one on the node.
+    #[serde(default)]
+    pub volumes_left: Vec<String>,
+    /// True for a storage migration that replaces a lost replica. `from` is empty if that no longer exists.
+    #[serde(default)]
+    pub rebuild: bool,
+    /// The reason why the cluster started it by itself; `null`: a user did.
+    #[serde(default)]
+    pub trigger: Option<String>,
 }
 
 /// Statistics of a storage migration.

@@ -24,6 +24,9 @@ pub struct PlacementExplanationView {
     /// Problems of its volumes and its host.
     #[serde(default)]
     pub troubles: Vec<Problem>,
+    /// What the cluster is doing by itself for the VM and its volumes, or is about to do.
+    #[serde(default)]
+    pub healing: Vec<crate::HealingTaskView>,
     /// Its recent events, oldest first.
     pub lately: Vec<EventView>,
 }

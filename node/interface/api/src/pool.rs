@@ -42,6 +42,32 @@ pub struct PoolView {
     pub replicas: u64,
     /// Time at which it was added.
     pub since: u64,
+    /// The rack of its node.
+    #[serde(default)]
+    pub rack: Option<String>,
+}
+
+impl PoolView {
+    /// How well it suits a new volume: its free space, discounted by what its volumes may still write. Free space alone
+    /// would send all new volumes to one pool, because they start empty.
+    #[must_use]
+    pub fn placement_score(&self) -> u128 {
+        let [size, free, used] =
+            [self.size_bytes, self.free_bytes, self.used_bytes].map(|it| u128::from(it.unwrap_or_default()));
+        let unwritten = u128::from(self.promised_bytes).saturating_sub(used);
+        (free * size).checked_div(size + unwritten).unwrap_or(free)
+    }
+
+    /// The best usable pool for another replica of a volume that has replicas in `taken`: on another node and, if
+    /// possible, in another rack.
+    pub fn best_beside<'a>(pools: impl IntoIterator<Item = &'a Self>, taken: &[&Self]) -> Option<&'a Self> {
+        let usable = |pool: &&Self| pool.state == PoolState::Ready && taken.iter().all(|it| it.node != pool.node);
+        let shares_rack = |pool: &Self| pool.rack.is_some() && taken.iter().any(|it| it.rack == pool.rack);
+        pools
+            .into_iter()
+            .filter(usable)
+            .min_by_key(|pool| (shares_rack(pool), std::cmp::Reverse(pool.placement_score()), &pool.place))
+    }
 }
 
 /// Request for a new pool.

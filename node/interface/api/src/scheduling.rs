@@ -15,6 +15,9 @@ pub struct DrainNode {
     /// VMs that may stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without: Vec<String>,
+    /// True if the replicas in its pools migrate away, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replicas: bool,
 }
 
 /// State of a node that is being drained, or is drained.
@@ -112,13 +115,16 @@ pub struct SetVmAffinity {
     pub together_with: Vec<String>,
 }
 
-/// Spread the memory of the VMs evenly over the nodes.
+/// Even out the memory and CPU load of the hosts, and restore affinity rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "Balance", deny_unknown_fields)]
 pub struct BalanceVmsRequest {
     /// Number of migrations to start; 0 only returns the plan.
     #[serde(default)]
     pub begin: u32,
+    /// True if the cluster then continues by itself, until no migration would help.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finish: bool,
 }
 
 /// Planned migrations.
@@ -127,6 +133,9 @@ pub struct BalanceVmsRequest {
 pub struct LoadBalancePlanView {
     /// The migrations, in order.
     pub moves: Vec<PlannedBalanceMigration>,
+    /// The operation that continues to the end, if one was started.
+    #[serde(default)]
+    pub operation: Option<String>,
 }
 
 /// One planned migration.
@@ -141,6 +150,9 @@ pub struct PlannedBalanceMigration {
     pub to: String,
     /// The migration's operation, if it has started.
     pub operation: Option<String>,
+    /// The purpose of the migration.
+    #[serde(default)]
+    pub why: String,
     /// Reason why the migration could not start.
     pub why_not: Option<String>,
 }

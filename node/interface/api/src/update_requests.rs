@@ -16,7 +16,11 @@ pub struct RestartVm {
 #[serde(deny_unknown_fields)]
 pub struct SetVolume {
     /// Serial number in the guest: 1 to 20 letters, digits, `-`, `_` and `.`.
-    pub serial: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
+    /// Number of replicas that it should have: 1 to 3, and no fewer than it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
 }
 
 /// Rename a volume.

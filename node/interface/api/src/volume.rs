@@ -122,6 +122,9 @@ pub struct VolumeView {
     pub version: u64,
     /// All replicas, including those that are not in sync.
     pub replicas: Vec<ReplicaView>,
+    /// Number of replicas that it should have.
+    #[serde(default)]
+    pub wanted_replicas: u64,
     /// Current storage migration.
     #[serde(rename = "move")]
     pub moving: Option<VolumeMoveView>,

@@ -23,7 +23,7 @@ fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.with_no_client_auth().with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -54,7 +54,7 @@ pub fn server_config_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConf
 /// This program's TLS is broken.
 pub fn client_config(key: ApiKeyWithCaPin) -> Result<Arc<ClientConfig>, HttpsCertificateError> {
     let verifier = HttpsPinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
 }
 

@@ -2,11 +2,13 @@
 
 mod ha_and_balancing;
 mod recover;
+mod settings;
+mod upgrade;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use pollux_api::{ClusterView, FailoverView, JoinTokenRequest, JoinTokenView, LastFailoversView};
+use pollux_api::{ClusterView, FailoverView, JoinTokenRequest, JoinTokenView, LastFailoversView, RackView};
 use pollux_display::vm::unprotected;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -16,6 +18,7 @@ use pollux_state_dir::{
 use super::{
     CliContext,
     exit::{CliError, CliExit},
+    healing_table::healing_text,
     node,
     output::{OutputFormat, age, format_ms, format_outage, list, note, now_ms, show},
     suggest,
@@ -34,8 +37,13 @@ pub(crate) enum ClusterSubcommand {
     Token(JoinTokenArgs),
     /// Show the cluster's health, its problems, and the remedy for each.
     Status,
+    /// Show the cluster's settings.
+    Show,
+    /// Change the cluster's settings: automatic rebuilds and balancing.
+    #[command(after_help = settings::EXAMPLES)]
+    Set(settings::ClusterSetArgs),
     /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.
-    #[command(after_help = "Example:\n  pollux cluster share-key --with n2   # then, on n2: systemctl restart pollux")]
+    #[command(after_help = "While automatic rebuilds are on, the cluster keeps the key on two nodes by itself.")]
     ShareKey {
         /// Node that gets the key.
         #[arg(long, value_name = "NODE")]
@@ -44,14 +52,17 @@ pub(crate) enum ClusterSubcommand {
     /// Form a new cluster from the survivors after a permanent loss of quorum. Needs no daemon.
     #[command(long_about = recover::LONG_HELP)]
     Recover(recover::ClusterRecoverArgs),
-    /// Pause HA: do not restart the VMs of unresponsive hosts on other nodes.
+    /// Pause HA restarts, rebuilds and automatic migrations.
     #[command(after_help = ha_and_balancing::PAUSE_HELP)]
     PauseHealing(ha_and_balancing::PauseHealingArgs),
-    /// Resume HA: restart the VMs of unresponsive hosts on other nodes.
+    /// Resume HA restarts, rebuilds and automatic migrations.
     #[command(after_help = ha_and_balancing::RESUME_HELP)]
     ResumeHealing(ha_and_balancing::ResumeHealingArgs),
-    /// Balance VM memory across the nodes. Each run starts up to two migrations.
+    /// Even out the hosts' memory and CPU load, and restore affinity rules, by live migrations.
     Balance(ha_and_balancing::BalanceArgs),
+    /// Upgrade the hosts one after the other, while their VMs keep running.
+    #[command(after_help = upgrade::EXAMPLES)]
+    Upgrade(upgrade::UpgradeArgs),
 }
 
 /// Arguments of `cluster init`.
@@ -88,10 +99,13 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result
         ClusterSubcommand::Init(verb) => init(context.format, &verb),
         ClusterSubcommand::Token(verb) => token(context, verb).await,
         ClusterSubcommand::Status => context.show_read(&context.client.cluster().await?, status_text),
+        ClusterSubcommand::Show => context.show_read(&context.client.settings().await?, settings::text),
+        ClusterSubcommand::Set(verb) => settings::set(context, &verb).await,
         ClusterSubcommand::ShareKey { with } => share_key(context, &with).await,
         ClusterSubcommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
         ClusterSubcommand::PauseHealing(verb) => ha_and_balancing::pause(context, &verb).await,
         ClusterSubcommand::ResumeHealing(verb) => ha_and_balancing::resume(context, &verb).await,
+        ClusterSubcommand::Upgrade(verb) => Box::pin(upgrade::run(context, verb)).await,
         ClusterSubcommand::Balance(verb) => ha_and_balancing::balance(context, &verb).await,
     }
 }
@@ -135,13 +149,12 @@ async fn token(context: &CliContext, verb: JoinTokenArgs) -> Result<(), CliError
 
 async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
     let node = suggest::or_similar_node(&context.client, with, context.client.give_key(with).await).await?;
-    show(context.format, &node, |node| {
-        format!(
-            "{0} has the cluster's CA key. Restart its daemon so that hosts can join through it: `systemctl \
-             restart pollux` on {0}\n",
-            node.name
-        )
-    })
+    let next = if node.ca_key {
+        ""
+    } else {
+        ". Restart its daemon so that hosts can join through it: `systemctl restart pollux`"
+    };
+    show(context.format, &node, |node| format!("{} has the cluster's CA key{next}\n", node.name))
 }
 
 fn status_text(cluster: &ClusterView) -> String {
@@ -172,14 +185,20 @@ fn status_text(cluster: &ClusterView) -> String {
         ("failover", last_failovers(&cluster.failovers, now_ms())),
     ];
     rows.extend(cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", unprotected(time)))));
+    rows.extend(racks_text(&cluster.racks).map(|text| ("racks", text)));
     rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
     let mut text = format!("{}\n{}", list(rows), node::node_table(&cluster.nodes));
+    text.push_str(&healing_text(&cluster.healing));
     for problem in &cluster.problems {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", problem.what, problem.todo));
     }
     if !cluster.problems.is_empty() {
         text.push_str("\nsee also docs/trouble.md (on hosts /usr/share/doc/pollux/docs/trouble.md)\n");
     }
+    for rack in cluster.racks.iter().filter(|rack| !rack.risks.is_empty()) {
+        text.push_str(&format!("\nnote: if rack {} is lost, {}\n", rack.name, rack.risks.join("; ")));
+    }
+    text.extend(cluster.notes.iter().map(|note| format!("\nnote: {note}\n")));
     // Limitations of hosts, mostly the same on all of them.
     let mut lacks: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in &cluster.nodes {
@@ -210,6 +229,16 @@ fn status_text(cluster: &ClusterView) -> String {
         ));
     }
     text
+}
+
+fn racks_text(racks: &[RackView]) -> Option<String> {
+    let at_risk: Vec<&str> =
+        racks.iter().filter(|rack| !rack.risks.is_empty()).map(|rack| rack.name.as_str()).collect();
+    let verdict = match &at_risk[..] {
+        [] => "the loss of any one is survived".to_owned(),
+        names => format!("the loss of {} is NOT survived, see below", names.join(" or ")),
+    };
+    (!racks.is_empty()).then(|| format!("{} ({verdict})", racks.len()))
 }
 
 /// The last failover of each kind, with its age and the length of the outage.
@@ -277,6 +306,9 @@ pub(crate) mod tests {
             )],
             failovers: LastFailoversView::default(),
             unprotected: None,
+            healing: Vec::new(),
+            racks: Vec::new(),
+            notes: Vec::new(),
         }
     }
 
@@ -311,7 +343,7 @@ pub(crate) mod tests {
         failover     last proven: lockstep never; restart never
         answered by  n1, log applied up to 512
 
-        NAME  HEALTH  ROLE    HEARD      ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MOVES
+        NAME  HEALTH  ROLE    HEARTBEAT  ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MOVES
         n1    alive   leader  0ms ago    192.0.2.11:7700  10.0.2  tcg       4  8.0 GiB  yes
         n2    alive   voter   120ms ago  192.0.2.12:7700  10.0.2  tcg       4  8.0 GiB  yes
         n3    down    voter   1m35s ago  192.0.2.13:7700  10.0.2  tcg       4  8.0 GiB  yes

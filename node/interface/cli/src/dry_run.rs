@@ -89,7 +89,7 @@ pub(crate) fn describe(name: &str, plan: &VmPlan) -> String {
     text + "Dry run: nothing was changed.\n"
 }
 
-/// A setting's JSON value in the notation of the command line.
+/// A setting's JSON value as short text, such as `bridge=br0`.
 fn setting_text(json: &str) -> String {
     fn text(value: &Value) -> String {
         let joined = match value {

@@ -167,6 +167,7 @@ impl CliError {
             OperationKind::Migrate => &mut self.subjects.vms,
             OperationKind::MoveVolume => &mut self.subjects.volumes,
             OperationKind::Drain => &mut self.subjects.nodes,
+            OperationKind::Balance | OperationKind::Unknown => return self,
         };
         names.push(operation.vm.clone());
         self

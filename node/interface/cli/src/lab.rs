@@ -11,8 +11,8 @@ use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use pollux_lab::{
-    DEFAULT_LAB, Lab, LabConfig, LabDaemonProgram, LabDaemonState, LabError, LabLinkSelector, LabName, LabStatus,
-    NODES_MAX, names,
+    DEFAULT_LAB, Lab, LabConfig, LabDaemonProgram, LabDaemonState, LabError, LabLinkSelector, LabName, LabPort,
+    LabStatus, NODES_MAX, names,
 };
 
 use super::{
@@ -33,6 +33,7 @@ pub(crate) const EXAMPLES: &str =
 Cause failures:
   pollux lab cut n1          # cut n1 off the cluster's network
   pollux lab cut n1:n2       # only the two from each other; 'n1>n2': one way
+  pollux lab unplug n1 uplink  # n1's guests lose their network; or link0, link1
   pollux lab heal            # restore all links, or one
   pollux lab kill n2         # kill its daemon; its VMs end with it
   pollux lab stop n2         # stop its daemon gracefully
@@ -45,6 +46,8 @@ Cause failures:
 pub(crate) enum LabSubcommand {
     /// Start a lab: a cluster of nodes n1, n2, ... and a host `lan` for clients.
     Up(LabUpArgs),
+    /// Add a node, which joins the cluster.
+    Add(LabNameArgs),
     /// Run a command on a node or on `lan`, and return its exit code. `pollux` uses that node's daemon there.
     #[command(after_help = "Example:\n  pollux lab exec n1 -- pollux vm list")]
     Exec(LabExecArgs),
@@ -55,8 +58,12 @@ pub(crate) enum LabSubcommand {
     Web(web_ui_proxy::LabWebProxyArgs),
     /// Cut links of the cluster's network. The guests' network is not affected.
     Cut(LabPartitionArgs),
-    /// Restore cut links.
+    /// Restore cut links; without an argument, also plug in all ports.
     Heal(LabHealArgs),
+    /// Unplug one network port of a node.
+    Unplug(LabPortArgs),
+    /// Plug a port in again.
+    Plug(LabPortArgs),
     /// Kill a node's daemon.
     Kill(LabNodeArgs),
     /// Stop a node's daemon gracefully, as in a host shutdown.
@@ -91,6 +98,9 @@ pub(crate) struct LabUpArgs {
     /// Number of nodes, 1 to 30.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
+    /// Number of networks between the nodes. A second one carries storage, migration and lockstep.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+    links: u8,
     /// Directory for its files [default: /run/pollux-lab/NAME].
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -135,6 +145,26 @@ pub(crate) struct LabNodeArgs {
     node: String,
 }
 
+/// One network port of a node.
+#[derive(Debug, Args)]
+pub(crate) struct LabPortArgs {
+    #[command(flatten)]
+    node: LabNodeArgs,
+    /// The port.
+    #[arg(value_enum)]
+    port: LabPortArg,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum LabPortArg {
+    /// That of the node's main address.
+    Link0,
+    /// That of its second link.
+    Link1,
+    /// The uplink of its guests' bridge.
+    Uplink,
+}
+
 /// Arguments of `lab pause`.
 #[derive(Debug, Args)]
 pub(crate) struct LabPauseArgs {
@@ -153,6 +183,13 @@ pub(crate) async fn run(format: OutputFormat, verb: LabSubcommand) -> Result<(),
         LabSubcommand::Web(verb) => web_ui_proxy::run(format, verb).await,
         LabSubcommand::Cut(verb) => show_status(format, &Lab::open(&verb.lab.name)?.cut(verb.cable)?),
         LabSubcommand::Heal(verb) => show_status(format, &Lab::open(&verb.lab.name)?.heal(verb.cable)?),
+        LabSubcommand::Add(verb) => {
+            let lab = Lab::open(&verb.name)?;
+            lab.add_node()?;
+            show_status(format, &lab.status()?)
+        }
+        LabSubcommand::Unplug(verb) => set_plugged(format, &verb, false),
+        LabSubcommand::Plug(verb) => set_plugged(format, &verb, true),
         LabSubcommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
         LabSubcommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
         LabSubcommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
@@ -172,7 +209,9 @@ pub(super) fn program() -> Result<PathBuf, CliError> {
 fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let program = program()?;
     let daemon = LabDaemonProgram::Pollux(program.clone());
-    let status = Lab::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
+    let status =
+        Lab::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, links: verb.links, daemon, dir: verb.dir })?
+            .status()?;
     show(format, &status, |status| {
         let tour = tour::text(status, &shell_env::command_name(&program), tour::find_guest(&program).as_deref());
         format!("{}{tour}", status_text(status))
@@ -193,6 +232,15 @@ fn on_node(
     let lab = Lab::open(&verb.lab.name)?;
     act(&lab, &verb.node)?;
     show_status(format, &lab.status()?)
+}
+
+fn set_plugged(format: OutputFormat, verb: &LabPortArgs, plugged: bool) -> Result<(), CliError> {
+    let port = match verb.port {
+        LabPortArg::Link0 => LabPort::Link0,
+        LabPortArg::Link1 => LabPort::Link1,
+        LabPortArg::Uplink => LabPort::Uplink,
+    };
+    on_node(format, &verb.node, |lab, node| lab.set_plugged(node, port, plugged).map(drop))
 }
 
 fn down(format: OutputFormat, name: &LabName) -> Result<(), CliError> {
@@ -232,7 +280,7 @@ impl From<LabError> for CliError {
             LabError::BadName(_) | LabError::BadSize(_) | LabError::BadDir { .. } | LabError::BadCable(_) => {
                 CliExit::Usage
             }
-            LabError::NotUp { .. } | LabError::NoHost { .. } => CliExit::NotFound,
+            LabError::NotUp { .. } | LabError::NoHost { .. } | LabError::NoSecondLink => CliExit::NotFound,
             LabError::Exists(_)
             | LabError::Locked { .. }
             | LabError::Running { .. }

@@ -24,6 +24,7 @@ mod dry_run;
 mod events;
 mod exit;
 mod fullscreen_detection;
+mod healing_table;
 mod in_process_commands;
 mod lab;
 mod man;
@@ -31,6 +32,7 @@ mod metrics;
 mod name_completion;
 mod no_daemon_hint;
 mod node;
+mod notify;
 mod op;
 mod operation_progress;
 mod output;
@@ -142,6 +144,9 @@ enum CliCommand {
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
     User(user::UserSubcommand),
+    /// Notifications by mail and webhook about problems and automatic actions.
+    #[command(subcommand, arg_required_else_help = true, after_help = notify::EXAMPLES)]
+    Notify(notify::NotifySubcommand),
     /// Operations: long-running tasks such as migrations.
     #[command(subcommand, arg_required_else_help = true)]
     Op(op::OperationSubcommand),
@@ -265,6 +270,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
         CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,
+        CliCommand::Notify(verb) => Box::pin(notify::run(&context, verb)).await,
         CliCommand::Op(verb) => op::run(&context, verb).await,
         CliCommand::Events(verb) => events::run(&context, &verb).await,
         CliCommand::Top(verb) => top::run(&context, verb).await,

@@ -2,6 +2,7 @@
 
 mod check;
 mod drain;
+mod link;
 mod readdress;
 mod remove;
 mod run;
@@ -13,7 +14,9 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use pollux_api::{NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetNodeLabelsRequest};
+use pollux_api::{
+    NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetNodeLabelsRequest, SetNodeRack,
+};
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -62,8 +65,11 @@ pub(crate) enum NodeSubcommand {
         /// Name of the node.
         name: String,
     },
-    /// Set the labels of a node; `pollux vm place --label` selects nodes by them.
+    /// Set the rack of a node, or its labels, by which `pollux vm place --label` selects nodes.
     Set(NodeSetArgs),
+    /// Additional network links, for redundancy and to separate kinds of traffic.
+    #[command(subcommand, arg_required_else_help = true, after_help = link::EXAMPLES)]
+    Link(link::LinkSubcommand),
     /// Remove a node permanently; its identity cannot be used again. With --lost, release the VMs of a dead host.
     #[command(long_about = remove::LONG_HELP)]
     Remove(remove::NodeRemoveArgs),
@@ -74,12 +80,19 @@ pub(crate) enum NodeSubcommand {
 pub(crate) struct NodeSetArgs {
     /// Name of the node.
     name: String,
-    /// A label such as `rack1`; repeatable. Replaces all labels that the node had.
-    #[arg(long = "label", value_name = "LABEL", required_unless_present = "no_labels")]
+    /// A label such as `ssd`; repeatable. Replaces all labels that the node had.
+    #[arg(long = "label", value_name = "LABEL", required_unless_present_any = ["no_labels", "rack", "no_rack"])]
     labels: Vec<String>,
     /// Remove all labels.
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
+    /// The rack, or any other group of nodes that may fail together. Voters, replicas, secondaries and VMs with
+    /// anti-affinity are spread over the racks.
+    #[arg(long, value_name = "RACK")]
+    rack: Option<String>,
+    /// Take the node out of its rack.
+    #[arg(long, conflicts_with = "rack")]
+    no_rack: bool,
 }
 
 /// Arguments of `node join`.
@@ -113,6 +126,7 @@ pub(crate) async fn run(context: &CliContext, verb: NodeSubcommand) -> Result<()
             show(context.format, &node, |node| format!("{} takes VMs again\n", node.name))
         }
         NodeSubcommand::Set(verb) => set(context, verb).await,
+        NodeSubcommand::Link(verb) => link::run(context, verb).await,
         NodeSubcommand::Remove(verb) => remove::run(context, verb).await,
     }
 }
@@ -169,14 +183,21 @@ fn token_from_stdin() -> Result<String, CliError> {
 }
 
 async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
-    crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
-    let labelled = context.client.label_node(&verb.name, &SetNodeLabelsRequest { labels: verb.labels }).await;
-    let node = suggest::or_similar_node(&context.client, &verb.name, labelled).await?;
-    show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node)))
-}
-
-fn labels(node: &NodeView) -> String {
-    if node.labels.is_empty() { "no labels".to_owned() } else { format!("labels {}", node.labels.join(", ")) }
+    let (client, name) = (&context.client, &verb.name);
+    let mut node = suggest::or_similar_node(client, name, client.node(name).await).await?;
+    if verb.no_rack || verb.rack.is_some() {
+        node = client.set_rack(name, &SetNodeRack { rack: verb.rack }).await?;
+    }
+    if verb.no_labels || !verb.labels.is_empty() {
+        crate::vm::affinity::warn_of_labels(context, name, &verb.labels).await;
+        node = client.label_node(name, &SetNodeLabelsRequest { labels: verb.labels }).await?;
+    }
+    show(context.format, &node, |node| {
+        let labels =
+            if node.labels.is_empty() { "no labels".to_owned() } else { format!("labels {}", node.labels.join(", ")) };
+        let rack = node.rack.as_ref().map(|rack| format!(", and is in rack {rack}")).unwrap_or_default();
+        format!("{} has {labels}{rack}\n", node.name)
+    })
 }
 
 /// Whether the node accepts VMs, as text.
@@ -250,7 +271,7 @@ pub(crate) fn node_table(nodes: &[NodeView]) -> String {
             if_reported(can_migrate.to_owned()),
         ]
     });
-    table(["NAME", "HEALTH", "ROLE", "HEARD", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"], &[7, 8], rows)
+    table(["NAME", "HEALTH", "ROLE", "HEARTBEAT", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"], &[7, 8], rows)
 }
 
 /// Refusals of a daemon with their counts: `wrong cluster 2, garbage 7`.
@@ -268,9 +289,14 @@ fn node_details(node: &NodeView) -> String {
         ("name", node.name.clone()),
         ("id", node.id.to_string()),
         ("health", health(node.health).to_owned()),
-        ("heard", last_seen(node)),
+        ("heartbeat", last_seen(node)),
         ("role", role(node).to_owned()),
-        ("address", node.address.clone()),
+        (
+            "address",
+            node.links
+                .iter()
+                .fold(node.address.clone(), |all, it| format!("{all}, {} (link {})", it.address, it.number)),
+        ),
         ("incarnation", node.incarnation.to_string()),
         ("log", log(node)),
         ("version", format!("{} (level {})", node.version, node.level)),
@@ -285,6 +311,7 @@ fn node_details(node: &NodeView) -> String {
         ("tpm", if node.tpm { "swtpm" } else { "none" }.to_owned()),
         ("migration", migration),
         ("takes vms", takes_vms(node)),
+        ("rack", node.rack.clone().unwrap_or_else(|| "none".to_owned())),
         ("labels", if node.labels.is_empty() { "none".to_owned() } else { node.labels.join(", ") }),
         ("lacks", if node.lacks.is_empty() { "nothing".to_owned() } else { node.lacks.join("; ") }),
         ("refused", refused.unwrap_or_else(|| "unknown: the node does not respond".to_owned())),

@@ -60,9 +60,15 @@ pub(crate) async fn run(context: &CliContext, verb: OperationSubcommand) -> Resu
             let id = short(&end.id);
             // For this command, a cancelled operation is success.
             if end.result == Some(OperationResult::Cancelled) {
-                let is_drain = end.kind == OperationKind::Drain;
-                let effect = if is_drain { "takes VMs again".to_owned() } else { format!("stays on {}", end.from) };
-                let text = format!("operation {id} is cancelled; {} {effect}\n", end.vm);
+                let effect = match end.kind {
+                    OperationKind::Drain => format!("{} takes VMs again", end.vm),
+                    OperationKind::Balance => "migrations that have started continue".to_owned(),
+                    OperationKind::MoveVolume if end.rebuild => format!("{} is not rebuilt for an hour", end.vm),
+                    OperationKind::Migrate | OperationKind::MoveVolume | OperationKind::Unknown => {
+                        format!("{} stays on {}", end.vm, end.from)
+                    }
+                };
+                let text = format!("operation {id} is cancelled; {effect}\n");
                 return show(context.format, &summary(&end), |_| text);
             }
             if end.result == Some(OperationResult::Succeeded) && context.format == OutputFormat::Table {
@@ -76,7 +82,10 @@ pub(crate) async fn run(context: &CliContext, verb: OperationSubcommand) -> Resu
 fn kind(operation: &OperationView) -> &'static str {
     match operation.kind {
         OperationKind::Migrate => "migrate",
+        OperationKind::MoveVolume if operation.rebuild => "rebuild",
         OperationKind::MoveVolume => "move-volume",
+        OperationKind::Balance => "balance",
+        OperationKind::Unknown => "unknown",
         OperationKind::Drain => "drain",
     }
 }
@@ -92,7 +101,7 @@ fn operation_table(operations: &[OperationView], now: u64) -> String {
             state(operation),
             age(now, operation.started),
             operation.ended.map(|ended| age(ended, operation.started)).unwrap_or_default(),
-            operation.reason.clone().unwrap_or_default(),
+            operation.reason.clone().or_else(|| operation.trigger.clone()).unwrap_or_default(),
         ]
     });
     table(["ID", "KIND", "WHAT", "FROM", "TO", "STATE", "STARTED", "TOOK", "REASON"], &[6, 7], rows)
@@ -110,8 +119,13 @@ fn operation_details(operation: &OperationView, now: u64) -> String {
             if !operation.left.is_empty() {
                 rows.push(("VMs left", operation.left.join(", ")));
             }
+            if !operation.volumes_left.is_empty() {
+                rows.push(("volumes left", operation.volumes_left.join(", ")));
+            }
         }
+        OperationKind::Balance | OperationKind::Unknown => {}
     }
+    rows.extend(operation.trigger.clone().map(|why| ("automatic", why)));
     if operation.kind == OperationKind::Migrate {
         let bandwidth = operation.bandwidth.map(|rate| format!("at most {}", rate_text(rate)));
         rows.extend([

@@ -111,6 +111,9 @@ pub(crate) fn terminal_bar(template: &str, length: Option<u64>) -> Option<Progre
 }
 
 fn title(operation: &OperationView) -> String {
+    if operation.kind == OperationKind::Balance {
+        return "the hosts".to_owned();
+    }
     format!("{} {} -> {}", operation.vm, operation.from, operation.to)
 }
 
@@ -119,6 +122,7 @@ fn initial_phase(operation: &OperationView) -> &'static str {
     match operation.phase.as_str() {
         "mirroring" => "mirroring volumes to the target",
         "queued" => "queued: waiting for other migrations on the same nodes",
+        "balancing" => "balancing",
         _ => "preparing",
     }
 }
@@ -187,7 +191,11 @@ pub(crate) fn report_result(format: OutputFormat, operation: &OperationView) -> 
     })?;
     let subject = match operation.kind {
         OperationKind::Drain => format!("draining {}", operation.vm),
-        OperationKind::Migrate | OperationKind::MoveVolume => {
+        OperationKind::Balance => "balancing".to_owned(),
+        OperationKind::MoveVolume if operation.rebuild => {
+            format!("the rebuild of {} in {}", operation.vm, operation.to)
+        }
+        OperationKind::Migrate | OperationKind::MoveVolume | OperationKind::Unknown => {
             format!("migrating {} from {} to {}", operation.vm, operation.from, operation.to)
         }
     };
@@ -222,6 +230,12 @@ pub(crate) fn success_text(operation: &OperationView) -> String {
             there => format!(" except for {there}"),
         };
         return format!("{vm} is drained{except}; it takes no VMs until `pollux node undrain {vm}`\n");
+    }
+    if operation.kind == OperationKind::Balance {
+        return "the hosts are balanced\n".to_owned();
+    }
+    if operation.rebuild {
+        return format!("volume {vm} has a new replica in {to}\n");
     }
     if operation.kind == OperationKind::MoveVolume {
         return format!("the replica of volume {vm} has migrated from {from} to {to}\n");

@@ -109,7 +109,7 @@ fn pool_table(pools: &[PoolView]) -> String {
             pool.why.clone().unwrap_or_default(),
         ]
     });
-    table(["POOL", "STATE", "SIZE", "FREE", "USED", "PROMISED", "REPLICAS", "PATH", "WHY"], &[2, 3, 4, 5, 6], rows)
+    table(["POOL", "STATE", "SIZE", "FREE", "USED", "PROVISIONED", "REPLICAS", "PATH", "WHY"], &[2, 3, 4, 5, 6], rows)
 }
 
 fn state(state: PoolState) -> &'static str {
@@ -145,10 +145,10 @@ mod tests {
         };
         let unmounted = PoolView { place: "n3:slow".into(), path: "/srv/slow".into(), ..unmounted };
         insta::assert_snapshot!(pool_table(&[pool("n1", "fast"), unresponsive, unmounted]), @r"
-        POOL     STATE       SIZE      FREE     USED  PROMISED  REPLICAS  PATH       WHY
-        n1:fast  ready    100 GiB  60.0 GiB  2.0 GiB  10.0 GiB         1  /srv/fast  -
-        n2:fast  unknown  unknown   unknown  unknown  10.0 GiB         1  /srv/fast  n2 does not answer
-        n3:slow  failed   unknown   unknown  unknown       0 B         0  /srv/slow  /srv/slow is not marked as pool slow; is its file system mounted?
+        POOL     STATE       SIZE      FREE     USED  PROVISIONED  REPLICAS  PATH       WHY
+        n1:fast  ready    100 GiB  60.0 GiB  2.0 GiB     10.0 GiB         1  /srv/fast  -
+        n2:fast  unknown  unknown   unknown  unknown     10.0 GiB         1  /srv/fast  n2 does not answer
+        n3:slow  failed   unknown   unknown  unknown          0 B         0  /srv/slow  /srv/slow is not marked as pool slow; is its file system mounted?
         ");
     }
 

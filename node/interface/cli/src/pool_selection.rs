@@ -1,8 +1,6 @@
-//! Selects pools for new replicas unless the user does: those with the most free space, on different nodes.
+//! Selects pools for new replicas unless the user does: those with the most room, on different nodes and racks.
 
-use std::{cmp::Reverse, collections::BTreeSet};
-
-use pollux_api::{ApiError, ErrorCode, PoolState, PoolView};
+use pollux_api::{ApiError, ErrorCode, PoolView};
 use pollux_http::client::ApiClient;
 
 use super::exit::{CliError, CliExit};
@@ -21,8 +19,7 @@ pub(crate) async fn select_pools(client: &ApiClient, named: &[String]) -> Result
 
 fn select_from(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, CliError> {
     let (mut chosen, names): (Vec<String>, Vec<String>) = named.iter().cloned().partition(|name| name.contains(':'));
-    let mut nodes: BTreeSet<String> =
-        chosen.iter().filter_map(|place| Some(place.split_once(':')?.0.to_owned())).collect();
+    let mut taken: Vec<&PoolView> = pools.iter().filter(|pool| chosen.contains(&pool.place)).collect();
     // Each of several pools gets one replica.
     let (names, each) = match &names[..] {
         [] => (vec![None], DEFAULT_REPLICAS),
@@ -31,11 +28,12 @@ fn select_from(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, CliE
     };
     for name in names {
         let is_match = |pool: &&PoolView| name.is_none_or(|name| pool.name == *name);
-        let mut matching: Vec<PoolView> = pools.iter().filter(is_match).cloned().collect();
         let enough = chosen.len() + each;
         let before = chosen.len();
-        while let Some(pool) = most_free_pool(&mut matching, &nodes, 0).filter(|_| chosen.len() < enough) {
-            nodes.insert(pool.node.clone());
+        while let Some(pool) =
+            PoolView::best_beside(pools.iter().filter(is_match), &taken).filter(|_| chosen.len() < enough)
+        {
+            taken.push(pool);
             chosen.push(pool.place.clone());
         }
         if chosen.len() == before {
@@ -55,20 +53,9 @@ fn no_pool_error(name: Option<&str>) -> CliError {
     }
 }
 
-/// The pool with the most free space, at least `bytes`, that is not on an excluded node.
-pub(crate) fn most_free_pool<'a>(
-    pools: &'a mut [PoolView],
-    excluded: &BTreeSet<String>,
-    bytes: u64,
-) -> Option<&'a mut PoolView> {
-    let fit = pools.iter_mut().filter(|pool| {
-        pool.state == PoolState::Ready && !excluded.contains(&pool.node) && pool.free_bytes.unwrap_or_default() >= bytes
-    });
-    fit.min_by_key(|pool| (Reverse(pool.free_bytes), pool.place.clone()))
-}
-
 #[cfg(test)]
 mod tests {
+    use pollux_api::PoolState;
     use pollux_fixtures::api_views::pool;
 
     use super::*;
@@ -93,5 +80,26 @@ mod tests {
         }
         assert!(places("fsat").unwrap_err().contains("fsat"));
         assert!(places("slow slow").unwrap_err().contains("slow"), "one node has it");
+    }
+
+    #[test]
+    fn empty_volumes_are_spread_over_pools_and_racks() {
+        let in_rack = |(node, rack): (&str, &str)| PoolView {
+            rack: Some(rack.into()),
+            used_bytes: Some(0),
+            promised_bytes: 0,
+            ..pool(node, "fast")
+        };
+        let mut pools = [("n1", "a"), ("n2", "a"), ("n3", "b"), ("n4", "b")].map(in_rack);
+        for _ in 0..60 {
+            let chosen = select_from(&pools, &[]).unwrap();
+            let mut racks = Vec::new();
+            for pool in pools.iter_mut().filter(|pool| chosen.contains(&pool.place)) {
+                pool.promised_bytes += 1 << 30;
+                racks.extend(pool.rack.clone());
+            }
+            assert_eq!(racks, ["a", "b"]);
+        }
+        assert_eq!(pools.map(|pool| pool.promised_bytes >> 30), [30; 4]);
     }
 }

@@ -10,7 +10,7 @@ use super::{CliCommand, cluster, exit::CliError, node, op, output::format_ms, po
 pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
     let reads = matches!(
         noun,
-        CliCommand::Cluster(cluster::ClusterSubcommand::Status)
+        CliCommand::Cluster(cluster::ClusterSubcommand::Status | cluster::ClusterSubcommand::Show)
             | CliCommand::Node(node::NodeSubcommand::List | node::NodeSubcommand::Show { .. })
             | CliCommand::Vm(vm::VmSubcommand::List | vm::VmSubcommand::Show { .. } | vm::VmSubcommand::Why { .. })
             | CliCommand::Pool(pool::PoolSubcommand::List)
@@ -22,7 +22,7 @@ pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
         return Ok(());
     }
     Err(CliError::usage(
-        "--stale only works with `cluster status`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots and operations",
+        "--stale only works with `cluster status`, `cluster show`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots and operations",
     )
     .todo("run the command without --stale; changes and waits need the current state"))
 }

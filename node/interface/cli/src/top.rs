@@ -141,7 +141,7 @@ fn frame(overview: &TopRefreshData, now: u64) -> String {
         let heard = node.silent_ms.map(format_ms).unwrap_or_default();
         [name, health, heard, here.len().to_string(), mib(allocated), mib(node.memory_mib), used, busy, disk, wait, net]
     });
-    let head = ["NODE", "HEALTH", "HEARD", "VMS", "PROMISED", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S"];
+    let head = ["NODE", "HEALTH", "HEARTBEAT", "VMS", "ALLOCATED", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S"];
     let mut sections = vec![text, table(head, &[2, 3, 4, 5, 6, 7, 8, 9, 10], nodes)];
 
     let active: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(operation_row).collect();
@@ -303,6 +303,9 @@ mod tests {
                 progress: Some(progress),
                 copy: None,
                 left: Vec::new(),
+                volumes_left: Vec::new(),
+                rebuild: false,
+                trigger: None,
             }],
         };
         let text = frame(&overview, NOW);
@@ -310,9 +313,9 @@ mod tests {
         2 nodes, leader n1; 2 VMs, 1 running; 1 problem
           ! node n2 is down: nothing heard from it for 40 s
 
-        NODE  HEALTH  HEARD  VMS  PROMISED   MEMORY     USED  BUSY   DISK/S   WAIT  NET/S
-        n1    alive    40ms    1   256 MiB  8.0 GiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B
-        n2    alive    40ms    1   256 MiB  8.0 GiB        -     -        -      -      -
+        NODE  HEALTH  HEARTBEAT  VMS  ALLOCATED   MEMORY     USED  BUSY   DISK/S   WAIT  NET/S
+        n1    alive        40ms    1    256 MiB  8.0 GiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B
+        n2    alive        40ms    1    256 MiB  8.0 GiB        -     -        -      -      -
 
         MOVES  FROM  TO  PHASE       SENT     LEFT      SPEED     WRITTEN
         db     n1    n2  copying  3.0 GiB  256 MiB  900 MiB/s  10.0 MiB/s

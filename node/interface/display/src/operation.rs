@@ -1,6 +1,6 @@
 //! Formats the state of an operation.
 
-use pollux_api::{OperationResult, OperationView};
+use pollux_api::{HealingTaskState, HealingTaskView, OperationResult, OperationView};
 
 /// Its result, or its phase while it runs.
 #[must_use]
@@ -11,5 +11,16 @@ pub fn state(operation: &OperationView) -> String {
         Some(OperationResult::Cancelled) => "cancelled".to_owned(),
         None if operation.cancel => "being cancelled".to_owned(),
         None => operation.progress.as_ref().map_or_else(|| operation.phase.clone(), |progress| progress.phase.clone()),
+    }
+}
+
+/// The state of something that the cluster does by itself.
+#[must_use]
+pub fn task_state(task: &HealingTaskView) -> &'static str {
+    match task.state {
+        HealingTaskState::Blocked => "blocked",
+        HealingTaskState::Running => "running",
+        HealingTaskState::Waiting => "waiting",
+        HealingTaskState::Unknown => "unknown",
     }
 }

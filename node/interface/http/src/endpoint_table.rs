@@ -56,19 +56,24 @@ macro_rules! verbs {
                 Operator Write POST "/v1/vms/{name}/insert" insert_iso(name): InsertIso -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
                 Operator Write POST "/v1/vms/{name}/eject" eject_iso(name): EjectIso -> VmView, "Eject an ISO from a VM, even while it runs";
                 Operator Write POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
-                Operator Write POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
+                Operator Write POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume, or its number of replicas";
                 Admin Write POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptStaleReplicaRequest -> VolumeView, "Override: continue with an older replica";
                 Admin Write POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
             }
 
             "VM placement."
             Hosts {
-                Admin Write POST "/v1/cluster/healing" set_healing(): SetHaRestartMode -> HealingView, "Pause or resume the automatic restart of VMs from unresponsive hosts";
-                Operator Write POST "/v1/cluster/balance" balance(): BalanceVmsRequest -> LoadBalancePlanView, "Spread the memory of the VMs evenly over the nodes";
+                Admin Write POST "/v1/cluster/healing" set_healing(): SetHaRestartMode -> HealingView, "Pause or resume automatic restarts, rebuilds and migrations";
+                Viewer Read GET "/v1/cluster/settings" settings() -> ClusterSettingsView, "The cluster's settings";
+                Admin Write POST "/v1/cluster/settings" set_settings(): SetClusterSettings -> ClusterSettingsView, "Change the cluster's settings";
+                Operator Write POST "/v1/cluster/balance" balance(): BalanceVmsRequest -> LoadBalancePlanView, "Even out the memory and CPU load of the hosts";
                 Viewer Query GET "/v1/nodes/{name}/drain" drain_plan(name) -> DrainPlan, "Plan for draining a node";
                 Admin Start POST "/v1/nodes/{name}/drain" drain_node(name): DrainNode -> NodeView, "Drain a node";
                 Admin Write POST "/v1/nodes/{name}/undrain" undrain_node(name) -> NodeView, "Let a drained node take VMs again";
                 Admin Write POST "/v1/nodes/{name}/labels" label_node(name): SetNodeLabelsRequest -> NodeView, "Set the labels of a node";
+                Admin Write POST "/v1/nodes/{name}/rack" set_rack(name): SetNodeRack -> NodeView, "Put a node into a rack";
+                Admin Write POST "/v1/nodes/{name}/links" add_link(name): AddNodeLink -> NodeView, "Add a network link to a node";
+                Admin Write DELETE "/v1/nodes/{name}/links/{number}" remove_link(name, number) -> NodeView, "Remove a network link of a node";
                 Operator Write POST "/v1/vms/{name}/place" place_vm(name): SetVmAffinity -> VmView, "Set the affinity rules of a VM";
             }
 
@@ -123,6 +128,14 @@ macro_rules! verbs {
                 Admin Write DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
             }
 
+            "Notifications by mail and webhook."
+            Notifications {
+                Admin Read GET "/v1/notifications" channels() -> Vec<NotifyChannelView>, "All notification channels";
+                Admin Create POST "/v1/notifications" add_channel(): AddNotifyChannel -> NotifyChannelView, "Add a notification channel";
+                Admin Write POST "/v1/notifications/{name}/test" test_channel(name) -> NotifyChannelView, "Send a test message from the responding node";
+                Admin Write DELETE "/v1/notifications/{name}" remove_channel(name) -> NotifyChannelView, "Remove a notification channel";
+            }
+
             "Fault injection."
             Chaos {
                 Viewer LocalRead GET "/v1/chaos" chaos() -> ChaosView, "The fault injection permission, and the active fault";
@@ -140,14 +153,15 @@ pub(crate) use verbs;
 /// The types that expansions of the table need.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
-        AbortChaosRequest, AcceptStaleReplicaRequest, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
-        BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode,
-        DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView,
-        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
-        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
-        OperationView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView,
-        ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest,
-        ResourceUsageSample, RestartVm, SetHaRestartMode, SetNodeLabelsRequest, SetUserRole, SetVm, SetVmAffinity,
+        AbortChaosRequest, AcceptStaleReplicaRequest, AddNodeLink, AddNotifyChannel, AddPool, AddReplica, AddUser,
+        AllowFaults, ApplyVm, AttachVolume, BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterSettingsView,
+        ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume,
+        FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView, ImportExportJobView, ImportVm,
+        ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
+        LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
+        PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest,
+        RemoteAccessView, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, ResourceUsageSample, RestartVm,
+        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetUserRole, SetVm, SetVmAffinity,
         SetVmProtectionRequest, SetVolume, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm,
         TakeBack, UploadedFileView, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
         VolumeView,

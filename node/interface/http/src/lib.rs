@@ -31,7 +31,9 @@ mod routes;
 pub mod server;
 mod unix_socket_listener;
 
-pub use backend::{ApiBackend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};
+pub use backend::{
+    ApiBackend, Changes, Chaos, Cluster, Hosts, Notifications, ResourceUsage, Snapshots, Storage, Users, Verbs,
+};
 pub use dispatch::{ErrorResponse, HandlerResult, read};
 pub use routes::{documented_routes, openapi_document, required_roles, table};
 

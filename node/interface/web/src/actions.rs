@@ -13,6 +13,11 @@ use crate::action_dialog::WebUiAction;
 
 pub(crate) fn cancel(OperationView { id, vm, .. }: &OperationView) -> WebUiAction {
     let (request, command) = (format!("POST /v1/operations/{id}/cancel"), format!("op cancel {id:.8}"));
-    WebUiAction::new("Cancel it", format!("Cancel the operation on {vm}"), request, command)
-        .about("An operation that is past its point of no return still succeeds.")
+    WebUiAction::new(
+        "Cancel it",
+        format!("Cancel the operation on {}", if vm.is_empty() { "the hosts" } else { vm }),
+        request,
+        command,
+    )
+    .about("An operation that is past its point of no return still succeeds.")
 }

@@ -39,6 +39,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (health_summary::key_figures(&ctx))
         (search("Search hosts, VMs and events"))
         (tables::active_operations(ctx, |_| true))
+        (tables::pending_healing(&ctx, |_| true))
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx)))
         (section("vms", "Virtual machines", &new_vm, &tables::vms(&ctx, ctx.vms.iter(), none)))
         (busiest(&ctx))

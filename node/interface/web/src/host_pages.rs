@@ -29,7 +29,8 @@ fn state(node: &NodeView) -> Markup {
 
 fn roles(node: &NodeView) -> String {
     let roles = [(node.leader && node.health != NodeHealthView::Unknown, "leader"), (node.witness, "witness")];
-    roles.iter().filter(|it| it.0).map(|it| it.1).collect::<Vec<_>>().join(", ")
+    let rack = node.rack.as_ref().map(|rack| format!("rack {rack}"));
+    roles.iter().filter(|it| it.0).map(|it| it.1).chain(rack.as_deref()).collect::<Vec<_>>().join(", ")
 }
 
 /// The memory of its VMs, including those for which it is the secondary.

@@ -2,7 +2,8 @@
 
 use maud::{Markup, html};
 use pollux_api::{
-    Desired, EventView, OperationKind, OperationView, Protection, VmOwnershipPhaseView, VmRunStateView, VmView,
+    Desired, EventView, HealingTaskState, HealingTaskView, OperationKind, OperationView, Protection,
+    VmOwnershipPhaseView, VmRunStateView, VmView,
 };
 use pollux_display::{
     operation,
@@ -90,9 +91,23 @@ pub(crate) fn active_operations(ctx: PageRenderContext<'_>, filter: impl Fn(&Ope
 fn operation_title(it: &OperationView) -> Markup {
     html! { @match it.kind {
         OperationKind::Migrate => { "Migrate " (vm_link(&it.vm)) " from " (it.from) " to " (it.to) },
+        OperationKind::MoveVolume if it.rebuild => { "Rebuild a replica of volume " (it.vm) " in " (it.to) },
+        OperationKind::Balance => { "Balance the hosts" },
+        OperationKind::Unknown => { "Operation on " (it.vm) },
         OperationKind::MoveVolume => { "Migrate volume " (it.vm) " from " (it.from) " to " (it.to) },
         OperationKind::Drain => { "Drain " (host_link(&it.vm)) },
-    } }
+    } @if let Some(why) = &it.trigger { small { "automatic, because " (prose(why)) } } }
+}
+
+/// The matching automatic tasks that are not in progress, if any.
+pub(crate) fn pending_healing(overview: &ClusterOverview, filter: impl Fn(&HealingTaskView) -> bool) -> Markup {
+    let pending = overview.cluster.healing.iter().filter(|it| it.state != HealingTaskState::Running && filter(it));
+    let row = |(at, it): (usize, &HealingTaskView)| {
+        let tone = if it.state == HealingTaskState::Blocked { StatusSeverity::Bad } else { StatusSeverity::Busy };
+        (format!("healing-{at}"), [html! { (it.what) }, badge(tone, operation::task_state(it)), prose(&it.why)])
+    };
+    let rows: Vec<_> = pending.enumerate().map(row).collect();
+    html! { @if !rows.is_empty() { (section("healing", "Self-healing", &html! {}, &table(["Next step", "State", "Why"], rows, ""))) } }
 }
 
 fn progress(it: &OperationView) -> Markup {
@@ -105,6 +120,7 @@ fn progress(it: &OperationView) -> Markup {
             @if let Some(s) = it.progress.as_ref().and_then(|now| now.eta_s).filter(|s| *s > 0) { ", about " (format_ms(s.saturating_mul(1_000))) " left" }
         } }
         @if !it.left.is_empty() { small { "remaining: " (it.left.join(", ")) } }
+        @if !it.volumes_left.is_empty() { small { "remaining volumes: " (it.volumes_left.join(", ")) } }
     }
 }
 

@@ -30,6 +30,9 @@ fn healthy() -> ClusterOverview {
         cannot_restart: Vec::new(),
         failovers: LastFailoversView::default(),
         unprotected: None,
+        healing: Vec::new(),
+        racks: Vec::new(),
+        notes: Vec::new(),
     };
     let secondary = SecondaryView {
         node: "n2".into(),

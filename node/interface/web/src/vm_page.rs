@@ -19,6 +19,9 @@ use crate::{
 
 pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceUsageSample]) -> Markup {
     let why = status_reason(vm);
+    let is_healing_it = |op: &String| {
+        ctx.cluster.healing.iter().any(|task| task.operation.as_ref() == Some(op) && task.vm.as_ref() == Some(&vm.name))
+    };
     html! {
         header.title {
             h1 { small { "VM " } (vm.name) }
@@ -34,7 +37,8 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceU
         }
         @if ctx.has_role(UserRole::Operator) { (console_panel(ctx, vm)) }
         // Below the screen, which must not move under the pointer.
-        (tables::active_operations(ctx, |it| vm.operation.as_ref() == Some(&it.id)))
+        (tables::active_operations(ctx, |it| vm.operation.as_ref() == Some(&it.id) || is_healing_it(&it.id)))
+        (tables::pending_healing(&ctx, |task| task.vm.as_ref() == Some(&vm.name)))
         (usage_charts::usage(history, vm.memory_mib))
         .pair {
             (section("about", "About", &html! {}, &about(vm, ctx.now)))

@@ -4,7 +4,6 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pollux_link::JoinToken;
-use serde_json::Value;
 
 use crate::harness::{CliOutput, TestCluster, address, wait_for, wait_until};
 
@@ -101,11 +100,7 @@ fn impostor_from_another_cluster_is_rejected() {
 #[test]
 fn hosts_join_through_node_with_shared_ca_key() {
     let mut cluster = TestCluster::new(3);
-    cluster.run_on("n3", "cluster share-key --with n2").success();
-    cluster.stop("n2");
-    cluster.start("n2");
-    let show = || cluster.run_on("n3", "node show n2 -o json");
-    wait_until("n2 to have the key", show, |output| output.code == 0 && output.json::<Value>()["ca_key"] == true);
+    assert_eq!(cluster.json_on("n3", "cluster share-key --with n2")["ca_key"], true);
     cluster.kill("n1");
     wait_for("leda to join", || {
         let created = cluster.run_on("n2", "cluster token --node leda");

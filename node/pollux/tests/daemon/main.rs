@@ -5,6 +5,7 @@
 
 mod api;
 mod bad_input;
+mod balance;
 mod cli;
 mod cloud_image;
 mod console;
@@ -21,8 +22,10 @@ mod lost_raft_log;
 mod mass_failure;
 mod migration_queueing;
 mod missing_address;
+mod notifications;
 mod process_harness;
 mod readdress;
+mod rebuild;
 mod stale_reads;
 mod storage;
 mod usability;

@@ -114,21 +114,31 @@ fn failed_creation_leaves_no_volumes() {
 }
 
 #[test]
-fn daemon_restart_cleans_up_unfinished_import() {
+fn interrupted_import_starts_over_or_is_cleaned_up() {
     let mut cluster = TestCluster::with_pool();
     cluster.run("volume create data --size 1M --pool n1:fast").success();
-    let client = cluster.client("n1");
-    cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 64)))).unwrap();
-    wait_until("the copy to begin", || cluster.block_on(client.volumes()).unwrap(), |volumes| volumes.len() == 2);
-
-    cluster.stop("n1");
-    cluster.start("n1");
-    wait_for("only the user's own volume to be left", || {
-        let volumes = cluster.block_on(client.volumes()).map_err(|error| error.to_string())?;
-        let names: Vec<String> = volumes.into_iter().map(|volume| volume.name).collect();
-        if names == ["data"] { Ok(()) } else { Err(format!("{names:?}")) }
-    });
-    assert!(cluster.block_on(client.vms()).unwrap().is_empty());
+    let (client, image) = (cluster.client("n1"), image(&cluster, 64));
+    for (name, keeps_image, before) in [("web", true, 1), ("db", false, 2)] {
+        let job = cluster.block_on(client.import_vm(&from_image(name, &image))).unwrap();
+        wait_until("the copy to begin", || cluster.block_on(client.volumes()).unwrap(), |all| all.len() > before);
+        cluster.stop("n1");
+        if !keeps_image {
+            fs::remove_file(&image).unwrap();
+        }
+        cluster.start("n1");
+        let ended = wait_for("the job to end", || {
+            let now = cluster.block_on(client.transfer(&job.id.to_string())).map_err(|error| error.to_string())?;
+            if now.ended() { Ok(now) } else { Err(now.phase) }
+        });
+        assert_eq!((ended.started, ended.error.is_none()), (job.started, keeps_image), "{ended:?}");
+    }
+    let volumes: Vec<String> = cluster.block_on(client.volumes()).unwrap().into_iter().map(|it| it.name).collect();
+    assert_eq!(volumes, ["data", "web"]);
+    let vms: Vec<String> = cluster.block_on(client.vms()).unwrap().into_iter().map(|it| it.name).collect();
+    assert_eq!(vms, ["web"]);
+    let events = cluster.run("events").success();
+    assert!(events.out.contains("n1 restarts the creation of VM web"), "{}", events.out);
+    assert!(events.out.contains("n1 could not finish the creation of VM db"), "{}", events.out);
 }
 
 #[test]

@@ -113,6 +113,8 @@ struct NodeStorageInner {
     compare_locks: ReplicaCompareLocks,
     /// The results of comparisons, and the slow comparison in the background.
     scrubs: ScrubTracker,
+    /// Asks for all replicas to be checked, because a pool has lost some.
+    recheck: tokio::sync::Notify,
     tasks: TaskTracker,
     cancel: CancellationToken,
 }
@@ -173,6 +175,7 @@ impl NodeStorage {
             pins: Mutex::default(),
             compare_locks: ReplicaCompareLocks::default(),
             scrubs: ScrubTracker::new(scrub, wall),
+            recheck: tokio::sync::Notify::new(),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         };

@@ -101,6 +101,7 @@ impl NodeStorage {
                 _ = opened.changed(), if !converged => {}
                 // Its volume may have been deleted meanwhile.
                 Some(_) = clones.join_next() => seen = None,
+                () = self.0.recheck.notified() => seen = None,
             }
         }
     }
@@ -169,12 +170,24 @@ impl NodeStorage {
             Err(error) => {
                 let reason = error.to_string();
                 tracing::error!(%volume, %replica, reason, "a replica of this node cannot be used");
+                if matches!(error, PoolOperationError::Missing(..)) && self.is_dispensable(volume, replica) {
+                    // Its open files still take writes, which would count as redundancy.
+                    self.0.registry.end_session(replica, "its files were deleted").await;
+                }
                 if reported.insert((replica, reason.clone())) {
                     self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;
                 }
                 false
             }
         }
+    }
+
+    /// True if the log has a replica as failed, and another as in sync and healthy.
+    fn is_dispensable(&self, volume: VolumeId, replica: ReplicaId) -> bool {
+        self.state().volumes.get(&volume).is_some_and(|volume| {
+            let is_healthy = |id| volume.replicas.get(id).is_some_and(pollux_state::volume::Replica::is_healthy);
+            !is_healthy(&replica) && volume.set.iter().any(is_healthy)
+        })
     }
 
     /// Closes pools that were removed, or that went to another node while this one was away.

@@ -232,7 +232,12 @@ impl NodeStorage {
         let compared = handle.compare_fully(part.clone(), (it.authority, false), 1, |_| ()).await;
         let Some(found) = compared else { return false };
         let differs: Vec<String> = found.mismatches.keys().map(|id| self.state().replica_location(it, *id)).collect();
+        let mut so_far = self.0.scrubs.update(it.id, |scrub| scrub.found.clone());
+        so_far.merge(found.clone());
         let (mismatch, finished) = self.0.scrubs.record_part(it, part, started, found);
+        if mismatch || finished {
+            self.report_comparison(it, &so_far, finished).await;
+        }
         if mismatch {
             let authority = self.state().replica_location(it, it.authority);
             tracing::error!(volume = it.name, ?differs, authority, ?part, "scrub: replicas differ from the authority");

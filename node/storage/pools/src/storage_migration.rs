@@ -1,6 +1,6 @@
 //! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas, waits out the old
-//! replica's retention time, and then proposes the end of the migration. Without a writer, the authority's node holds
-//! the volume while there is something to copy.
+//! replica's retention time, and then proposes the end of the migration. Without a writer, a node with an in-sync replica
+//! holds the volume while there is something to copy.
 //!
 //! Level-triggered: another writer can continue from the log alone.
 
@@ -55,7 +55,10 @@ fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration
         OperationKind::MoveVolume { keep_ms, .. } => *keep_ms,
         // A failed migration returns its volumes in the same way.
         OperationKind::Migrate { .. } if operation.ended.is_some() => 0,
-        OperationKind::Migrate { .. } | OperationKind::Drain { .. } => return None,
+        OperationKind::Migrate { .. }
+        | OperationKind::Drain { .. }
+        | OperationKind::Rebuild { .. }
+        | OperationKind::Balance => return None,
     };
     Some((moving, since.saturating_add(keep_ms)))
 }
@@ -257,9 +260,11 @@ impl NodeStorage {
         loop {
             let (state, now) = (applied.borrow_and_update().state.clone(), self.0.wall.now());
             for it in state.volumes.values() {
-                let here = state.node_of_replica(it, it.authority) == Some(self.0.me.node);
-                let free = state.writer(it).is_none_or(|writer| !state.is_current(writer));
-                let wanted = here && free && it.pending_replicas().next().is_none() && needs_writer(&state, it, now);
+                let here = state.idle_volume_maintainer(it) == Some(self.0.me.node);
+                let wanted = here
+                    && state.is_unattended(it)
+                    && it.pending_replicas().next().is_none()
+                    && needs_writer(&state, it, now);
                 if wanted && self.0.maintained.lock().insert(it.id) {
                     let (this, id) = (self.clone(), it.id);
                     self.spawn(async move {
@@ -339,7 +344,8 @@ mod tests {
             keep_ms: 0,
             bandwidth: Some(1_000_000),
         };
-        let operation = Operation { id: OP, kind, cancel: false, index: 1, started: 0, begun: Some(0), ended: None };
+        let operation =
+            Operation { id: OP, kind, cancel: false, index: 1, started: 0, begun: Some(0), ended: None, trigger: None };
         let mut state = ClusterState::default();
         state.operations.insert(OP, operation);
         (state, it)

@@ -1,6 +1,10 @@
 //! Size and usage of this node's pools, for users.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pollux_disk::{Pool, ReplicaFileInfo};
 use pollux_state::id::{PoolId, ReplicaId};
@@ -8,7 +12,11 @@ use pollux_wire::rpc_error_codes::RemoteError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{NodeStorage, reconcile::PoolOperationError};
+use super::{
+    NodeStorage,
+    local_pools::{MARKER, PoolOpenError},
+    reconcile::PoolOperationError,
+};
 
 /// Limits the number of pools that are examined at the same time: each occupies a thread for as long as its storage
 /// hangs.
@@ -96,12 +104,30 @@ impl NodeStorage {
         let (this, id) = (self.clone(), pool.id);
         let is_clone_here = |replica: &pollux_state::volume::Replica| replica.pool == id && replica.copies.is_some();
         let has_clones = self.state().volumes.values().any(|volume| volume.replicas.values().any(is_clone_here));
+        let is_expected = |it: &pollux_state::volume::Replica| it.pool == id && it.is_healthy();
+        let expected: Vec<ReplicaId> = self
+            .state()
+            .volumes
+            .values()
+            .flat_map(|volume| &volume.replicas)
+            .filter(|(_, it)| is_expected(it))
+            .map(|(id, _)| *id)
+            .collect();
+        let name = pool.name.clone();
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
         let permit = QUERY_PERMITS.acquire().await?;
         let query = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let usage = pool.usage()?;
-            let found = pool.list()?;
+            let found = pool.list().inspect_err(|_| this.0.recheck.notify_one())?;
+            let present: BTreeSet<ReplicaId> =
+                found.iter().filter_map(|it| super::parse_replica_name(&it.name)).collect();
+            if !expected.iter().all(|id| present.contains(id)) {
+                this.0.recheck.notify_one();
+            }
+            if matches!(pool.path().join(MARKER).try_exists(), Ok(false)) {
+                return Err(Arc::new(PoolOpenError::Unmarked { path: pool.path().to_owned(), name }).into());
+            }
             let mut used = found.iter().map(|found| found.allocated).fold(0, u64::saturating_add);
             if has_clones {
                 // The file system's figure is an upper bound, and the only one available for a large pool.

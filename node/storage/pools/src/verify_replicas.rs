@@ -11,7 +11,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pollux_disk::poll_idle;
 use pollux_state::{
-    ClusterState,
+    ClusterState, VolumeCommand,
+    feature_level::HEALING_SINCE,
     id::{Generation, ReplicaId, VolumeId},
     volume::{StorageMigrationStage, Volume, VolumeHoldPurpose},
 };
@@ -25,6 +26,8 @@ pub(super) const ROUNDS_MAX: u32 = 10;
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between two attempts, in milliseconds, unless the log decides something earlier.
 const RETRY_MS: u64 = 2_000;
+/// Timeout for committing a result, in milliseconds. A comparison needs no quorum.
+const REPORT_TIMEOUT_MS: u64 = 5_000;
 
 /// A step of a verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -217,7 +220,28 @@ impl NodeStorage {
         if compared.len() < 2 {
             check_redundant(&state, now)?;
         }
+        self.report_comparison(it, after_repair.as_ref().unwrap_or(&found), true).await;
         Ok(Some(VolumeVerifyResult { authority, compared, found, after_repair }))
+    }
+
+    /// Records in the log that replicas differ or, after a `whole` comparison, that they no longer do. A rebuild must not
+    /// spread the wrong one. `compared` is the volume as it was when the comparison began.
+    pub(super) async fn report_comparison(&self, compared: &Volume, found: &ReplicaComparison, whole: bool) {
+        let state = self.state();
+        let Some(now) = state.volumes.get(&compared.id).filter(|_| state.level >= HEALING_SINCE) else { return };
+        let mut replicas: BTreeSet<ReplicaId> = found.mismatches.keys().copied().collect();
+        let is_news = if replicas.is_empty() {
+            now.has_mismatch() && whole && found.skipped_bytes() == 0 && now.mismatched.is_subset(&compared.set)
+        } else {
+            replicas.insert(compared.authority);
+            !replicas.is_subset(&now.mismatched)
+        };
+        if is_news {
+            let (volume, generation, version) = (now.id, compared.generation, now.version);
+            let report = self.propose(VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into());
+            let outcome = tokio::time::timeout(Duration::from_millis(REPORT_TIMEOUT_MS), report).await;
+            tracing::debug!(volume = now.name, ?outcome, "reported the result of a comparison");
+        }
     }
 
     /// Returns when the right to write to a volume under `generation` has ended.

@@ -123,8 +123,14 @@ impl NodeStorage {
 
     /// The same, with the position in the log.
     pub(super) async fn commit(&self, command: Command) -> pollux_state::command::AppliedEntry {
-        let proposal =
-            Proposal { user: None, id: self.0.minter.next_id(), by: self.0.me.node, at: self.0.wall.now(), command };
+        let proposal = Proposal {
+            user: None,
+            trigger: None,
+            id: self.0.minter.next_id(),
+            by: self.0.me.node,
+            at: self.0.wall.now(),
+            command,
+        };
         self.0.consensus.propose_until_applied(proposal).await
     }
 }

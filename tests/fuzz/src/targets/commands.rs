@@ -56,7 +56,7 @@ impl FuzzedProposalLog {
 
     fn propose(&mut self, by: NodeId, at: u64, command: Command) {
         let id = OpId(u128::from(self.index).to_be_bytes());
-        self.apply(Proposal { user: None, id, by, at, command });
+        self.apply(Proposal { user: None, trigger: None, id, by, at, command });
     }
 
     /// Three nodes in their first incarnations, and a volume.
@@ -106,7 +106,10 @@ impl FuzzedProposalLog {
         };
         let (from, to) = self.state.operations.get(&op).map_or((node, node), |operation| match operation.kind {
             OperationKind::Migrate { from, to, .. } => (from, to),
-            OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => (node, node),
+            OperationKind::MoveVolume { .. }
+            | OperationKind::Drain { .. }
+            | OperationKind::Rebuild { .. }
+            | OperationKind::Balance => (node, node),
         });
         let home = known.map_or(node, |vm| vm.home);
         let owner = known.and_then(|vm| vm.phase.owner()).map_or(home, |owner| owner.node);

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_agent::IdGenerator;
-use pollux_leader::{LeaderContext, NodeHealthMap};
+use pollux_leader::{AutomaticMigration, LeaderContext, NodeHealthMap};
 use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_raft::Consensus;
 use pollux_state::{
@@ -64,7 +64,7 @@ impl LeaderContext for SimLeaderTaskAdapter {
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        Proposal { user: None, id: self.ids.next_id(), by: self.host.id, at: self.now(), command }
+        Proposal { user: None, trigger: None, id: self.ids.next_id(), by: self.host.id, at: self.now(), command }
     }
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
@@ -125,6 +125,14 @@ impl LeaderContext for SimLeaderTaskAdapter {
                 }
             }
             Err(scheduler.explain_no_live_fit(vm, from).into())
+        })
+    }
+
+    fn migrate_automatically(&self, migration: AutomaticMigration) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            let state = self.read_state().await;
+            let vm = state.vms.get(&migration.vm).ok_or("the VM is gone")?;
+            self.change(migrate_command(vm, migration.to)).await
         })
     }
 

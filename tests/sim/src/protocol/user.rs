@@ -166,7 +166,14 @@ impl ProtocolSimWorld {
     }
 
     fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
-        Proposal { user: None, id: OpId(self.rng.bytes()), by: self.nodes[node].id, at: self.now, command }
+        Proposal {
+            user: None,
+            trigger: None,
+            id: OpId(self.rng.bytes()),
+            by: self.nodes[node].id,
+            at: self.now,
+            command,
+        }
     }
 
     pub(super) fn create_vm(&mut self, node: usize, home: NodeId) {

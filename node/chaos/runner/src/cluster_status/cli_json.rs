@@ -132,6 +132,8 @@ pub struct Node {
     /// Its labels.
     #[serde(default)]
     pub labels: Vec<String>,
+    /// Its rack.
+    pub rack: Option<String>,
 }
 
 /// The message that every failure leaves on standard error.

@@ -9,10 +9,20 @@ impl ClusterInventory {
     /// Describes the first problem found, if any.
     #[must_use]
     pub fn first_problem(&self) -> Option<String> {
-        self.node_problem()
-            .or_else(|| self.guests.iter().find_map(|guest| self.vm_problem(guest)))
-            .or_else(|| self.volume_problem())
-            .or_else(|| self.pending_operation())
+        self.node_problem().or_else(|| self.workload_problem())
+    }
+
+    /// Describes the first thing that still lacks redundancy after a node, or its pools, were lost.
+    #[must_use]
+    pub fn redundancy_problem(&self, lost: &str) -> Option<String> {
+        let affected = self.volumes.iter().find(|volume| volume.replicas.iter().any(|replica| replica.node == lost));
+        let affected = affected.map(|volume| format!("volume {} still has a replica on {lost}", volume.name));
+        affected.or_else(|| self.workload_problem())
+    }
+
+    fn workload_problem(&self) -> Option<String> {
+        let of_vm = self.guests.iter().find_map(|guest| self.vm_problem(guest));
+        of_vm.or_else(|| self.volume_problem()).or_else(|| self.pending_operation())
     }
 
     /// The first thing that is wrong with the nodes.

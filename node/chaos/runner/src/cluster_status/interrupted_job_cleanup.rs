@@ -37,7 +37,9 @@ impl ClusterInventory {
         if let Some(nic) = extra_nic {
             return Some(to_args(&["vm", "nic", "remove", guest.name, &nic.mac]));
         }
-        if let Some(command) = self.replica_cleanup(guest, vm) {
+        // A lab with racks must restore its replicas by itself.
+        let has_racks = self.nodes().iter().any(|node| node.rack.is_some());
+        if let Some(command) = self.replica_cleanup(guest, vm).filter(|_| !has_racks) {
             return Some(command);
         }
         if vm.protection != guest.protection.as_str() {

@@ -57,7 +57,13 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
             | Fault::Cut { .. }
             | Fault::KillVm { .. }
             | Fault::Internal { .. } => Ok(()),
-            Fault::Kill { .. } | Fault::Pause { with_guests: true, .. } | Fault::Restart { .. } => self.lab.end(fault),
+            Fault::Kill { .. }
+            | Fault::Pause { with_guests: true, .. }
+            | Fault::Restart { .. }
+            | Fault::Unplug { .. }
+            | Fault::PoolLost { .. }
+            | Fault::Rack { .. }
+            | Fault::Dead { .. } => self.lab.end(fault),
         }
     }
 }
@@ -85,7 +91,14 @@ impl FaultInjectionApiClient<'_> {
         let shows = |daemon: LabDaemonState| match fault {
             Fault::Kill { .. } => daemon == LabDaemonState::Stopped,
             Fault::Pause { .. } => matches!(daemon, LabDaemonState::Paused { .. }),
-            Fault::Cut { .. } | Fault::KillVm { .. } | Fault::Restart { .. } | Fault::Internal { .. } => true,
+            Fault::Cut { .. }
+            | Fault::KillVm { .. }
+            | Fault::Internal { .. }
+            | Fault::Restart { .. }
+            | Fault::Unplug { .. }
+            | Fault::PoolLost { .. }
+            | Fault::Rack { .. }
+            | Fault::Dead { .. } => true,
         };
         let started = Instant::now();
         while started.elapsed() < EFFECT_TIMEOUT {
@@ -116,7 +129,12 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
                 || vms.iter().find(|vm| vm.name == name)?.secondary.as_ref().map(|secondary| secondary.node.clone());
             return Some(InjectFault { node: copy.then(secondary).flatten(), ..InjectFault::kill_vm(name) });
         }
-        Fault::Pause { with_guests: true, .. } | Fault::Restart { .. } => return None,
+        Fault::Pause { with_guests: true, .. }
+        | Fault::Restart { .. }
+        | Fault::Unplug { .. }
+        | Fault::PoolLost { .. }
+        | Fault::Rack { .. }
+        | Fault::Dead { .. } => return None,
     };
     let (peers, for_ms) = (other.into_iter().map(node).collect(), u64::try_from(fault.duration().as_millis()).ok()?);
     let storage = storage(matches!(fault, Fault::Internal { of_log: true, .. }));

@@ -19,6 +19,7 @@ use crate::{
     },
     observe::qemu_processes,
     scenario::fault::Fault,
+    scoped_threads::parallel_map,
 };
 
 /// A fault did not begin, or did not end.
@@ -84,7 +85,12 @@ impl ChaosFaultInjector for LabInjector<'_> {
         let lab = &self.testbed.lab;
         match *fault {
             // It returns when the daemon is gone.
-            Fault::Kill { node: number, .. } => Ok(lab.kill(&node(number))?),
+            Fault::Kill { node: number, .. } | Fault::Dead { node: number } => Ok(lab.kill(&node(number))?),
+            Fault::Rack { nodes, .. } => {
+                Ok(parallel_map(nodes.into_iter(), |it| lab.kill(&node(it))).into_iter().collect::<Result<(), _>>()?)
+            }
+            Fault::Unplug { node: number, port, .. } => Ok(lab.set_plugged(&node(number), port, false).map(drop)?),
+            Fault::PoolLost { node: number } => Ok(self.testbed.disks.wipe(&node(number))?),
             Fault::Pause { node: number, with_guests, .. } => {
                 lab.pause(&node(number), with_guests)?;
                 // Nothing else would resume a daemon that pauses late.
@@ -104,7 +110,9 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::Kill { node: number, .. } => lab.start(&node(number)),
             Fault::Pause { node: number, .. } => lab.resume(&node(number)),
             Fault::Cut { .. } => lab.heal(None).map(drop),
-            Fault::KillVm { .. } | Fault::Internal { .. } => Ok(()),
+            Fault::Rack { nodes, .. } => nodes.into_iter().try_for_each(|it| lab.launch(&node(it))),
+            Fault::Unplug { node: number, port, .. } => lab.set_plugged(&node(number), port, true).map(drop),
+            Fault::KillVm { .. } | Fault::Internal { .. } | Fault::PoolLost { .. } | Fault::Dead { .. } => Ok(()),
             Fault::Restart { node: number } => lab.restart(&node(number)),
         };
         match ended {

@@ -4,7 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{cluster_status::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::RunningLabTestbed};
+use crate::{
+    cluster_status::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::RunningLabTestbed,
+    scenario::fault::Fault,
+};
 
 /// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
 /// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
@@ -20,6 +23,8 @@ pub enum PostFaultRecoveryError {
     DaemonExited(String),
     #[error(transparent)]
     Cleanup(#[from] operator_jobs::ChaosOperatorCliError),
+    #[error("the failed hardware cannot be replaced: {0:#}")]
+    Replacement(anyhow::Error),
     #[error("the cluster is still unhealthy after {waited_s} s: {finding}")]
     Timeout { waited_s: u64, finding: String },
 }
@@ -30,6 +35,38 @@ pub enum PostFaultRecoveryError {
 /// A problem remains after [`RECOVERY_TIMEOUT`], a daemon exited unexpectedly, or a cleanup command violated the CLI
 /// contract.
 pub fn wait_healthy(testbed: &RunningLabTestbed) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
+    wait(testbed, ClusterInventory::first_problem)
+}
+
+/// Waits for the recovery from a fault, and returns the cluster's state with the time until its redundancy was back.
+/// Lost hardware is replaced only after that.
+///
+/// # Errors
+/// As for [`wait_healthy`], or the replacement fails.
+pub fn recover(
+    testbed: &mut RunningLabTestbed,
+    fault: &Fault,
+) -> Result<Option<(ClusterInventory, Duration)>, PostFaultRecoveryError> {
+    let started = Instant::now();
+    let Some(lost) = fault.lost_node() else {
+        return Ok(wait_healthy(testbed)?.map(|inventory| (inventory, started.elapsed())));
+    };
+    if matches!(fault, Fault::Dead { .. }) {
+        testbed.nodes.remove(&lost);
+    }
+    let Some(redundant) = wait(testbed, |inventory| inventory.redundancy_problem(&lost))? else { return Ok(None) };
+    let took = started.elapsed();
+    match testbed.replace_hardware(&lost, &redundant) {
+        Err(_) if testbed.interrupt.is_set() => Ok(None),
+        Err(error) => Err(PostFaultRecoveryError::Replacement(error)),
+        Ok(()) => Ok(wait_healthy(testbed)?.map(|inventory| (inventory, took))),
+    }
+}
+
+fn wait(
+    testbed: &RunningLabTestbed,
+    find_problem: impl Fn(&ClusterInventory) -> Option<String>,
+) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
     let started = Instant::now();
     while !testbed.interrupt.is_set() {
         if let Some(node) = testbed.stopped_node() {
@@ -38,7 +75,7 @@ pub fn wait_healthy(testbed: &RunningLabTestbed) -> Result<Option<ClusterInvento
         let reason = match testbed.nodes.inventory() {
             Err(reason) => reason.to_string(),
             Ok(inventory) => {
-                let (cleanup, problem) = (inventory.cleanup_commands(), inventory.first_problem());
+                let (cleanup, problem) = (inventory.cleanup_commands(), find_problem(&inventory));
                 for command in &cleanup {
                     // A refused command is retried after the next poll.
                     let _ = operator_jobs::run_command(testbed, 0, command)?;

@@ -75,6 +75,12 @@ impl Default for OutageLimits {
 }
 
 impl OutageLimits {
+    /// The defaults for a run in which uplinks fail. A host waits for a second before it gives its uplink up.
+    #[must_use]
+    pub fn with_uplink_faults() -> Self {
+        Self { lockstep_ms: 3_000, ..Self::default() }
+    }
+
     /// The outage limit for this protection mode, in milliseconds. An unprotected VM waits for its host indefinitely.
     #[must_use]
     pub const fn outage_ms(&self, protection: LabGuestProtection) -> Option<u64> {

@@ -58,6 +58,8 @@ pub struct TestbedConfig {
     pub vms: usize,
     /// Its pools have file systems of their own, which can take snapshots.
     pub snapshots: bool,
+    /// It has racks and two links, and rebuilds lost replicas within seconds.
+    pub self_healing: bool,
     /// The hardware of each guest. Empty: all are plain.
     pub hardware: Vec<Hardware>,
 }
@@ -102,7 +104,7 @@ impl RunningLabTestbed {
     pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &ChaosRunCancellationFlag) -> Result<Self> {
         let guests = guests(config.vms);
         let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots)?;
-        let lab = TempLab::up(&config.program, config.nodes)?;
+        let lab = TempLab::up(&config.program, config.nodes, 1 + u8::from(config.self_healing))?;
         let fdb = FdbMonitor::start(&lab.switch_namespace()).context("cannot start `bridge`; install iproute2")?;
         let hosts: Result<Vec<_>, _> = (1..=config.nodes).map(|number| lab.host(&node(number))).collect();
         let nodes = LabNodes::new(hosts?, guests, interrupt);
@@ -113,11 +115,9 @@ impl RunningLabTestbed {
         let mut testbed =
             Self { guests, monitors, viewers, fdb, users, nodes, sizes, is_busy, journal, interrupt, lab, disks };
         testbed.wait_formed()?;
-        for (via, host) in testbed.nodes.hosts().iter().enumerate() {
-            for pool in POOLS {
-                let path = testbed.disks.pool_dir(host.name(), pool);
-                testbed.run_checked(via, &to_args(&["pool", "add", pool, &path.to_string_lossy()]))?;
-            }
+        (0..testbed.nodes.hosts().len()).try_for_each(|via| testbed.add_pools(via))?;
+        if config.self_healing {
+            testbed.set_up_site()?;
         }
         testbed.run_checked(0, &create_volume(EXTRA_VOLUME, EXTRA_SIZE, &[1, 2, 3]))?;
         for (number, guest) in guests.iter().enumerate() {
@@ -131,6 +131,14 @@ impl RunningLabTestbed {
             }
         }
         Ok(testbed)
+    }
+
+    /// Adds the pools of node `via` (from 0) to the cluster.
+    pub(super) fn add_pools(&self, via: usize) -> Result<()> {
+        POOLS.into_iter().try_for_each(|pool| {
+            let path = self.disks.pool_dir(self.nodes.hosts()[via].name(), pool);
+            self.run_checked(via, &to_args(&["pool", "add", pool, &path.to_string_lossy()]))
+        })
     }
 
     /// Waits until every node sees the others, and no problem.
@@ -201,7 +209,7 @@ impl RunningLabTestbed {
         Ok(monitor)
     }
 
-    fn run_checked(&self, via: usize, args: &[String]) -> Result<()> {
+    pub(super) fn run_checked(&self, via: usize, args: &[String]) -> Result<()> {
         let line = args.join(" ");
         let output = self.nodes.run(via, args)?;
         let (outcome, reason) =
@@ -210,11 +218,12 @@ impl RunningLabTestbed {
         Ok(())
     }
 
-    /// A node whose daemon does not run.
+    /// A node whose daemon does not run, although its host is not dead.
     #[must_use]
     pub fn stopped_node(&self) -> Option<String> {
         let nodes = self.lab.status().ok()?.nodes;
-        nodes.into_iter().find(|node| node.daemon == LabDaemonState::Stopped).map(|node| node.name)
+        let stopped = nodes.into_iter().filter(|node| node.daemon == LabDaemonState::Stopped);
+        stopped.map(|node| node.name).find(|name| self.nodes.index_of(name).is_some())
     }
 
     /// Tears everything down.

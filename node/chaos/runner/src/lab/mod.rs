@@ -5,5 +5,6 @@ pub mod guest_hardware_variants;
 pub mod lab_setup;
 pub mod node_cli;
 pub mod pool_directories;
+pub mod site;
 pub mod teardown_watchdog;
 pub mod temp_lab;

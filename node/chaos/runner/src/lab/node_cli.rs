@@ -56,6 +56,18 @@ impl LabNodes {
         &self.hosts
     }
 
+    pub(crate) fn index_of(&self, node: &str) -> Option<usize> {
+        self.hosts.iter().position(|host| host.name() == node)
+    }
+
+    pub(crate) fn add(&mut self, host: LabNamespaceHost) {
+        self.hosts.push(host);
+    }
+
+    pub(crate) fn remove(&mut self, node: &str) {
+        self.hosts.retain(|host| host.name() != node);
+    }
+
     /// Runs `pollux WORDS -o json` on a node, as somebody there would.
     ///
     /// # Errors

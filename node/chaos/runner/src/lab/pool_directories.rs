@@ -2,7 +2,7 @@
 //! snapshots are needed, each is an XFS file system in an image file.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -45,10 +45,26 @@ impl LabPoolDirectories {
         let dir = dir.with_context(|| format!("cannot create a directory in {}", at.display()))?;
         let disks = Self { sweeper: TeardownWatchdog::spawn(SWEEP, &[dir.as_os_str()])?, dir, is_mounted };
         fs::create_dir(disks.dir.join("images")).context("cannot create a directory")?;
-        for place in (1..=nodes).flat_map(|number| POOLS.map(|pool| (node(number), pool))) {
-            disks.add(&place.0, place.1)?;
-        }
+        (1..=nodes).try_for_each(|number| disks.add_node(&node(number)))?;
         Ok(disks)
+    }
+
+    /// Creates the pools of one node.
+    pub(crate) fn add_node(&self, node: &str) -> Result<()> {
+        POOLS.into_iter().try_for_each(|pool| self.add(node, pool))
+    }
+
+    /// Deletes everything in the pools of one node.
+    pub(crate) fn wipe(&self, node: &str) -> io::Result<()> {
+        for pool in POOLS {
+            for entry in fs::read_dir(self.pool_dir(node, pool))? {
+                let path = entry?.path();
+                let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+                // The daemon may rename a file meanwhile.
+                removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+            }
+        }
+        Ok(())
     }
 
     fn add(&self, node: &str, pool: &str) -> Result<()> {

@@ -23,12 +23,12 @@ pub struct TempLab {
 }
 
 impl TempLab {
-    /// Brings up a cluster of so many nodes that run this program.
+    /// Brings up a cluster of so many nodes and links that run this program.
     ///
     /// # Errors
     /// It does not come up.
-    pub fn up(program: &Path, nodes: u8) -> Result<Self> {
-        Self::create(program, nodes, None, Lab::up)
+    pub fn up(program: &Path, nodes: u8, links: u8) -> Result<Self> {
+        Self::create(program, nodes, links, None, Lab::up)
     }
 
     /// Creates a lab with its files in `dir`, using [`Lab::up`] or [`Lab::prepare`].
@@ -38,6 +38,7 @@ impl TempLab {
     pub fn create(
         program: &Path,
         nodes: u8,
+        links: u8,
         dir: Option<PathBuf>,
         make: fn(&LabConfig) -> Result<Lab, LabError>,
     ) -> Result<Self> {
@@ -47,7 +48,7 @@ impl TempLab {
         let name: LabName = name.parse()?;
         let sweeper = TeardownWatchdog::spawn(SWEEP, &[program.as_os_str(), name.as_str().as_ref()])?;
         let daemon = LabDaemonProgram::Pollux(program.to_owned());
-        let lab = make(&LabConfig { name, nodes, daemon, dir })?;
+        let lab = make(&LabConfig { name, nodes, links, daemon, dir })?;
         Ok(Self { lab, sweeper, is_down: false })
     }
 

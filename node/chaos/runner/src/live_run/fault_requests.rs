@@ -75,6 +75,9 @@ pub(super) fn resolve_fault(
     snapshot: &ChaosClusterObservation,
     constraints: &FaultConstraints,
 ) -> Result<ResolvedFault, FaultTargetError> {
+    if let Some(site) = entry.site {
+        return Err(FaultTargetError::SiteFaultOnHosts(site.name()));
+    }
     if entry.with_vms {
         return Err(FaultTargetError::WithVmsOnHosts);
     }

@@ -128,7 +128,8 @@ impl LabelLinearizabilityClient {
         // A node that cannot confirm that it is up to date returns an error.
         let Ok(nodes) = self.client.nodes().await else { return };
         let now = self.started.elapsed();
-        let labels = nodes.into_iter().find(|view| view.name == node).map(|view| view.labels).unwrap_or_default();
+        // A dead node is removed.
+        let Some(labels) = nodes.into_iter().find(|view| view.name == node).map(|view| view.labels) else { return };
         let value = labels.first().map_or(Some(0), |label| label.strip_prefix(PREFIX)?.parse().ok());
         if let Some(value) = value {
             self.histories.lock().register(&format!("the labels of {node}")).read(value, sent, now);

@@ -1,11 +1,14 @@
-//! The faults of a lab, one per round. All are time-limited.
+//! The faults of a lab, one per round.
 
 use std::time::Duration;
 
-use pollux_lab::LabLinkSelector;
+use pollux_lab::{LabLinkSelector, LabPort};
 use pollux_state::chaos::FaultKind;
 
-use crate::lab::guest_definitions::{GUESTS, node};
+use crate::{
+    lab::guest_definitions::{GUESTS, node},
+    scenario::site_fault::SiteFault,
+};
 
 /// A fault to inject into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +59,45 @@ pub enum Fault {
         /// The daemon's node.
         node: u8,
     },
+    /// A host's cable is unplugged for a while.
+    Unplug {
+        /// The host.
+        node: u8,
+        /// Its port.
+        port: LabPort,
+        /// Its duration.
+        duration: Duration,
+    },
+    /// The data of a host's pools is destroyed.
+    PoolLost {
+        /// The host.
+        node: u8,
+    },
+    /// Both hosts of a rack are killed, and started again after a while.
+    Rack {
+        /// The hosts.
+        nodes: [u8; 2],
+        /// Their downtime.
+        duration: Duration,
+    },
+    /// A host is killed, and never started again.
+    Dead {
+        /// The host.
+        node: u8,
+    },
 }
 
 impl Fault {
+    /// The node whose host or pools are lost permanently.
+    #[must_use]
+    pub fn lost_node(&self) -> Option<String> {
+        if let Self::PoolLost { node: number } | Self::Dead { node: number } = self {
+            Some(node(*number))
+        } else {
+            None
+        }
+    }
+
     /// The nearest kind that the log knows.
     #[must_use]
     pub const fn nearest_kind(&self) -> FaultKind {
@@ -69,6 +108,9 @@ impl Fault {
             Self::KillVm { .. } => FaultKind::KillVm,
             Self::Internal { kind, .. } => *kind,
             Self::Restart { .. } => FaultKind::Restart,
+            Self::Unplug { .. } => SiteFault::Link.nearest_kind(),
+            Self::PoolLost { .. } => SiteFault::PoolLost.nearest_kind(),
+            Self::Rack { .. } | Self::Dead { .. } => SiteFault::Dead.nearest_kind(),
         }
     }
 
@@ -80,6 +122,11 @@ impl Fault {
             Self::Internal { kind: FaultKind::Full, of_log: true, .. } => "log-full",
             Self::Internal { kind: FaultKind::IoError, of_log: true, .. } => "log-error",
             Self::Internal { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
+            Self::Unplug { port: LabPort::Uplink, .. } => SiteFault::Uplink.name(),
+            Self::Unplug { .. } => SiteFault::Link.name(),
+            Self::PoolLost { .. } => SiteFault::PoolLost.name(),
+            Self::Rack { .. } => SiteFault::Rack.name(),
+            Self::Dead { .. } => SiteFault::Dead.name(),
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Cut { .. }
@@ -89,25 +136,24 @@ impl Fault {
         }
     }
 
-    /// Its duration; zero if it is instantaneous.
+    /// Its duration; zero if it is instantaneous or permanent.
     #[must_use]
     pub const fn duration(&self) -> Duration {
         match self {
             Self::Kill { duration, .. }
             | Self::Pause { duration, .. }
             | Self::Cut { duration, .. }
+            | Self::Unplug { duration, .. }
+            | Self::Rack { duration, .. }
             | Self::Internal { duration, .. } => *duration,
-            Self::KillVm { .. } | Self::Restart { .. } => Duration::ZERO,
+            Self::KillVm { .. } | Self::Restart { .. } | Self::PoolLost { .. } | Self::Dead { .. } => Duration::ZERO,
         }
     }
 
     /// True if a host is unreachable for a while but its guests survive.
     #[must_use]
     pub const fn isolates_node(&self) -> bool {
-        match self {
-            Self::Pause { .. } | Self::Cut { .. } => true,
-            Self::Kill { .. } | Self::KillVm { .. } | Self::Restart { .. } | Self::Internal { .. } => false,
-        }
+        matches!(self, Self::Pause { .. } | Self::Cut { .. })
     }
 
     /// Retargets the fault, or one end of its link, to another node.
@@ -128,7 +174,10 @@ impl Fault {
                 };
                 Self::Cut { cable, duration }
             }
-            Self::KillVm { .. } => self,
+            Self::KillVm { .. } | Self::Rack { .. } => self,
+            Self::Unplug { port, duration, .. } => Self::Unplug { node: number, port, duration },
+            Self::PoolLost { .. } => Self::PoolLost { node: number },
+            Self::Dead { .. } => Self::Dead { node: number },
             Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
             Self::Restart { .. } => Self::Restart { node: number },
         }
@@ -147,7 +196,13 @@ impl Fault {
             Self::Cut { cable, duration } => format!("{kind} {cable} {}s", duration.as_secs()),
             Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
-            Self::Restart { node: of } => format!("{kind} {}", node(*of)),
+            Self::Restart { node: of } | Self::PoolLost { node: of } | Self::Dead { node: of } => {
+                format!("{kind} {}", node(*of))
+            }
+            Self::Unplug { node: of, port, duration } => {
+                format!("unplug {port} of {} {}s", node(*of), duration.as_secs())
+            }
+            Self::Rack { nodes, duration } => format!("{kind} {} {}s", nodes.map(node).join(" "), duration.as_secs()),
         }
     }
 
@@ -165,7 +220,11 @@ impl Fault {
             Self::Kill { node, .. }
             | Self::Pause { node, .. }
             | Self::Restart { node }
+            | Self::Unplug { node, .. }
+            | Self::PoolLost { node }
+            | Self::Dead { node }
             | Self::Internal { node, .. } => is(node),
+            Self::Rack { nodes, .. } => nodes.into_iter().any(is),
             Self::Cut { cable, .. } => match cable {
                 LabLinkSelector::All(of) => is(of),
                 LabLinkSelector::Between(one, other) => is(one) || is(other),

@@ -5,5 +5,6 @@ pub mod generator;
 pub mod operator_job;
 pub mod scenario_file;
 pub mod schedule;
+pub mod site_fault;
 pub mod targeting;
 pub mod victims;

@@ -25,7 +25,10 @@ pub use random_defaults::FaultRandomizer;
 pub use target::FaultTarget;
 pub use value_error::ScenarioValueError;
 
-use crate::judge::record::{FaultRoundRecord, OutageLimits};
+use crate::{
+    judge::record::{FaultRoundRecord, OutageLimits},
+    scenario::site_fault::SiteFault,
+};
 
 /// A scenario file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,6 +78,8 @@ pub struct ScenarioWatchedVm {
 pub struct ScenarioFaultEntry {
     /// The fault.
     pub fault: FaultKind,
+    /// A hardware failure instead, to which `fault` is only the nearest kind.
+    pub site: Option<SiteFault>,
     /// Its victim. `None`: the seed chooses.
     pub on: Option<FaultTarget>,
     /// Its duration. `None`: the seed chooses, or it is instantaneous.
@@ -99,22 +104,34 @@ pub fn is_valid_target(fault: FaultKind, target: &FaultTarget) -> bool {
     }
 }
 
-/// True if the fault takes a duration. The others are instantaneous.
-#[must_use]
-pub const fn lasts(fault: FaultKind) -> bool {
-    fault.one_shot_ms_max().is_none()
-}
-
 impl ScenarioFaultEntry {
     /// An entry with only the kind specified.
     #[must_use]
     pub const fn new(fault: FaultKind) -> Self {
-        Self { fault, on: None, duration: None, after: None, with_vms: false, of_log: false, command: None }
+        Self { fault, site: None, on: None, duration: None, after: None, with_vms: false, of_log: false, command: None }
+    }
+
+    /// The same for a hardware failure.
+    #[must_use]
+    pub fn at_site(site: SiteFault) -> Self {
+        Self { site: Some(site), ..Self::new(site.nearest_kind()) }
+    }
+
+    /// The name of its kind.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.site.map_or(self.fault.name(), SiteFault::name)
+    }
+
+    /// True if it takes a duration. The others are instantaneous or permanent.
+    #[must_use]
+    pub fn lasts(&self) -> bool {
+        self.site.map_or(self.fault.one_shot_ms_max().is_none(), |site| !site.is_permanent())
     }
 
     /// The record of its round, before anything is known of the outcome.
     pub(crate) fn round_record(&self, number: u32) -> FaultRoundRecord {
-        FaultRoundRecord { number, fault: self.text(), kind: self.fault.name().to_owned(), ..Default::default() }
+        FaultRoundRecord { number, fault: self.text(), kind: self.name().to_owned(), ..Default::default() }
     }
 
     /// The report form: `kill leader 12s`.
@@ -124,7 +141,7 @@ impl ScenarioFaultEntry {
         let with_vms = self.with_vms.then(|| "with its VMs".to_owned());
         let lasts = self.duration.map(|time| humantime::format_duration(time).to_string());
         let of_log = self.of_log.then(|| "log of".to_owned());
-        let words = [Some(self.fault.name().to_owned()), of_log, on, with_vms, lasts];
+        let words = [Some(self.name().to_owned()), of_log, on, with_vms, lasts];
         words.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 }

@@ -62,6 +62,12 @@ impl ScenarioPlayback {
         Self { randomizer: self.randomizer.with_all_kinds(), ..self }
     }
 
+    /// Configures it for a lab with racks and two links, where the seed also chooses hardware failures.
+    #[must_use]
+    pub fn in_site_lab(self) -> Self {
+        Self { randomizer: self.randomizer.with_site_faults(), options: "--lab --self-healing".to_owned(), ..self }
+    }
+
     /// Sets the options that repeat the run on real hosts.
     #[must_use]
     pub fn with_replay_options(self, options: String) -> Self {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_lab::LabLinkSelector;
+use pollux_lab::{LabLinkSelector, LabPort};
 use pollux_state::chaos::FaultKind;
 
 use crate::{
@@ -13,6 +13,7 @@ use crate::{
         generator::PlannedFaultRound,
         operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
         scenario_file::{FaultTarget, ScenarioFaultEntry},
+        site_fault::SiteFault,
         victims::{FaultTargetError, FaultVictim, VictimResolver},
     },
 };
@@ -50,6 +51,9 @@ pub fn fault(number: u32, entry: &ScenarioFaultEntry, inventory: &ClusterInvento
     let duration = entry.duration.unwrap_or_default();
     let cluster = inventory.clusters.first().ok_or(FaultTargetError::NoAnswer)?;
     let victim = VictimResolver { cluster, vms: &inventory.vms }.find(target, number)?;
+    if let Some(site) = entry.site {
+        return site_fault(site, number, node(&victim)?, duration, inventory);
+    }
     Ok(match entry.fault {
         FaultKind::Kill => Fault::Kill { node: node(&victim)?, duration },
         FaultKind::Pause => Fault::Pause { node: node(&victim)?, with_guests: entry.with_vms, duration },
@@ -68,6 +72,32 @@ pub fn fault(number: u32, entry: &ScenarioFaultEntry, inventory: &ClusterInvento
         | FaultKind::IoSlow
         | FaultKind::Clock) => Fault::Internal { node: node(&victim)?, kind, of_log: entry.of_log, duration },
         FaultKind::Reset => return Err(FaultTargetError::ResetInLab),
+    })
+}
+
+fn site_fault(
+    site: SiteFault,
+    round: u32,
+    node: u8,
+    duration: Duration,
+    inventory: &ClusterInventory,
+) -> Result<Fault, FaultTargetError> {
+    Ok(match site {
+        SiteFault::Uplink => Fault::Unplug { node, port: LabPort::Uplink, duration },
+        // The two links take turns.
+        SiteFault::Link => Fault::Unplug {
+            node,
+            port: if round.is_multiple_of(2) { LabPort::Link0 } else { LabPort::Link1 },
+            duration,
+        },
+        SiteFault::PoolLost => Fault::PoolLost { node },
+        SiteFault::Dead => Fault::Dead { node },
+        SiteFault::Rack => {
+            let (own, others): (Vec<_>, Vec<_>) = inventory.nodes().iter().partition(|it| number(&it.name) == Ok(node));
+            let neighbour = others.iter().find(|it| own.first().is_some_and(|own| own.rack == it.rack));
+            let neighbour = neighbour.ok_or(FaultTargetError::NoAnswer)?;
+            Fault::Rack { nodes: [node, number(&neighbour.name)?], duration }
+        }
     })
 }
 
@@ -179,6 +209,16 @@ mod tests {
             assert!(error_text(resolve(FaultKind::Kill, on)).contains(why), "{on}");
         }
         assert!(error_text(resolve(FaultKind::Reset, "n1")).contains("kernel"), "a lab resets nothing");
+    }
+
+    #[test]
+    fn rack_fault_hits_both_nodes_of_the_rack() {
+        let mut inventory = ClusterInventory::expected(6, guests(2));
+        for (node, rack) in inventory.clusters[0].nodes.iter_mut().zip(["a", "b", "c"].iter().cycle()) {
+            node.rack = Some((*rack).to_owned());
+        }
+        let entry = ScenarioFaultEntry { site: Some(SiteFault::Rack), ..fault_entry(FaultKind::Kill, "n5") };
+        assert_eq!(fault(1, &entry, &inventory).map(|fault| fault.text()).as_deref(), Ok("rack n5 n2 4s"));
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub enum FaultTargetError {
     ResetInLab,
     #[error("`with-vms` works only in a lab: a daemon can pause only itself")]
     WithVmsOnHosts,
+    #[error("`{0}` works only in a lab; add --lab")]
+    SiteFaultOnHosts(&'static str),
     #[error("{0} is excluded: it is the run's only connection to the cluster")]
     OnlyEndpoint(String),
     #[error("{node} is excluded because it hosts VM {vm}")]

@@ -1,6 +1,7 @@
 //! Changes the members of a pair (safety rule 25): passes the guest, or its copy, from one pair's sessions to the next.
 
 use bytes::Bytes;
+use pollux_link::LinkPurpose;
 use pollux_replication::{
     ExpectedSourceSession, LockstepPrimary, PairChangePauseRequest, PairSuccessorSession, PreviousPairGuestCopy,
     ReplicationSink,
@@ -16,7 +17,7 @@ impl VmActor {
     /// Begins to copy the guest to a successor.
     pub(super) fn prepare_successor(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
         // If it cannot even begin, the pair ends.
-        let Some(params) = self.source_params(op, to, generation) else { return };
+        let Some(params) = self.source_params(op, to, generation, LinkPurpose::Lockstep) else { return };
         self.successor = Some(PairSuccessorSession::start(params, self.terms, bandwidth));
     }
 
@@ -46,7 +47,7 @@ impl VmActor {
         self.end_successor(None);
         self.begin_session();
         // On failure the pair ends, and the old session resumes the guest.
-        let Some(params) = self.source_params(op, to, generation) else { return };
+        let Some(params) = self.source_params(op, to, generation, LinkPurpose::Lockstep) else { return };
         let base = self.primary.take().and_then(LockstepPrimary::into_base_epoch).or(self.base.take());
         let Some(base) = base else { return self.fail_later(VmEvent::SessionLost("the last epoch is unknown".into())) };
         self.primary.insert(LockstepPrimary::continue_from(params, base)).set_limits(self.terms);

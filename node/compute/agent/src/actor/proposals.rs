@@ -31,8 +31,14 @@ impl VmActor {
             report.parts = self.stopwatch.parts();
             self.arrival = Some((ticket, *op));
         }
-        let proposal =
-            Proposal { user: None, id: self.shared.next_id(), by: self.me.node, at: self.shared.wall.now(), command };
+        let proposal = Proposal {
+            user: None,
+            trigger: None,
+            id: self.shared.next_id(),
+            by: self.me.node,
+            at: self.shared.wall.now(),
+            command,
+        };
         let cancel = CancellationToken::new();
         self.proposals.insert(ticket, cancel.clone());
         let (log, sender) = (self.shared.log.clone(), self.sender.clone());
@@ -67,7 +73,7 @@ impl VmActor {
         self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
             let Ok(heard) = timeout(FIRST_FRAME_TIMEOUT, guest.first_frame()).await else { return };
             let command = Command::HeardAgain { op, silence_ms: downtime.until_ms(heard) };
-            let proposal = Proposal { user: None, id, by, at: wall.now(), command };
+            let proposal = Proposal { user: None, trigger: None, id, by, at: wall.now(), command };
             // Nobody waits for it, so there is a single attempt.
             if timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal)).await.is_err() {
                 tracing::debug!(%op, "the time of the guest's first frame may be missing in the log");
@@ -96,8 +102,14 @@ impl VmActor {
                 return;
             };
             tracing::info!(%parts, "outage ended");
-            let proposal =
-                Proposal { user: None, id, by, at: wall.now(), command: VmCommand::Survived { vm, parts }.into() };
+            let proposal = Proposal {
+                user: None,
+                trigger: None,
+                id,
+                by,
+                at: wall.now(),
+                command: VmCommand::Survived { vm, parts }.into(),
+            };
             // Another host may have died, and with it the leader.
             if timeout(FAILOVER_REPORT_TIMEOUT, log.propose_until_decided(proposal)).await.is_err() {
                 tracing::warn!("this failover may not have been recorded");

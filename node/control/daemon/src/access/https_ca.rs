@@ -65,7 +65,7 @@ async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>
 }
 
 fn local_authority(daemon: &DaemonContext) -> Result<HttpsCa, ClusterCaKeyError> {
-    let ca = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
+    let ca = daemon.authority.get().ok_or(ClusterCaKeyError::NoKey)?;
     let secret = ca.derive_secret("the ports for users")?;
     HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(ClusterCaKeyError::Trust)
 }

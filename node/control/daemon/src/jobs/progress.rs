@@ -1,8 +1,8 @@
 //! The progress of running and recent imports, exports and replica verifications.
 
 use parking_lot::Mutex;
-use pollux_api::{ApiError, ErrorCode, ImportExportJobView, TransferKind, VerificationView};
-use pollux_state::{UnixMs, id::OpId};
+use pollux_api::{ApiError, ErrorCode, ImportExportJobView, VerificationView};
+use pollux_state::id::OpId;
 use tokio::sync::watch;
 
 /// Most jobs of one kind that a daemon runs at once.
@@ -34,34 +34,22 @@ pub(crate) struct ImportExportJobs(Mutex<JobList<ImportExportJobView>>);
 pub(crate) type TransferProgress = watch::Sender<ImportExportJobView>;
 
 impl ImportExportJobs {
-    /// Adds one that begins `now`, unless too many are running.
-    pub(crate) fn begin(
-        &self,
-        kind: TransferKind,
-        volume: &str,
-        path: &str,
-        total_bytes: u64,
-        now: UnixMs,
-    ) -> Result<TransferProgress, ApiError> {
+    /// Adds a new one, with a number above `taken` and above all of this daemon's, unless too many are running.
+    pub(crate) fn begin(&self, view: ImportExportJobView, taken: u64) -> Result<TransferProgress, ApiError> {
         let mut jobs = self.0.lock();
-        let view = ImportExportJobView {
-            id: jobs.last().map_or(1, |newest| newest.borrow().id + 1),
-            kind,
-            volume: volume.to_owned(),
-            vm: None,
-            path: super::uploads::display_paths(path),
-            phase: "preparing".to_owned(),
-            read_bytes: 0,
-            total_bytes,
-            written_bytes: 0,
-            started: now,
-            error: None,
-        };
+        let view = ImportExportJobView { id: jobs.iter().map(|job| job.borrow().id).fold(taken, u64::max) + 1, ..view };
         track(&mut jobs, view, ImportExportJobView::ended).ok_or_else(|| {
             let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
             ApiError::new(ErrorCode::LimitExceeded, message)
                 .todo("wait until one of them has ended, or use another node")
         })
+    }
+
+    /// Adds one of an earlier daemon, which keeps its number.
+    pub(crate) fn adopt(&self, view: ImportExportJobView) -> TransferProgress {
+        let (sender, receiver) = watch::channel(view);
+        self.0.lock().push(receiver);
+        sender
     }
 
     pub(crate) fn find(&self, id: u64) -> Option<ImportExportJobView> {

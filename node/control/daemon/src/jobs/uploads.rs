@@ -79,13 +79,13 @@ fn upload_id(path: &str) -> Option<&str> {
 }
 
 /// Formats a list of paths for display, showing uploads by file name.
-pub(super) fn display_paths(paths: &str) -> String {
+pub(crate) fn display_paths(paths: &str) -> String {
     let plain = |path| str::strip_prefix(path, UPLOAD_PREFIX).and_then(|it| it.split_once('/')).map_or(path, |it| it.1);
     paths.split(", ").map(plain).collect::<Vec<_>>().join(", ")
 }
 
 fn not_found() -> ApiError {
-    let message = "this node has no such upload: it expired after an hour, was imported, or went to another node";
+    let message = "this node has no such upload: it expired after an hour or with a restart, was imported, or went to another node";
     ApiError::new(ErrorCode::UploadNotFound, message).todo("send the file again")
 }
 

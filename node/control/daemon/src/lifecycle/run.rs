@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{LocalBoxFuture, join, join3};
+use futures::future::{LocalBoxFuture, join, join5};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
     VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
@@ -45,7 +45,7 @@ use crate::{
     },
     metrics::{self, MetricsError},
     monitoring::{metrics_collector, usage},
-    nodes::{bind_address, host_info, node_removal},
+    nodes::{bind_address, ca_key_replication, host_info, node_removal, uplink_monitor},
     peers::{peer_service::PeerService, rpc_handlers},
     storage,
     vms::retained_memory,
@@ -146,6 +146,7 @@ pub async fn run_with(
         run.serve_https(),
         run.count_events(),
         run.lead(),
+        run.api_stop.run_until_cancelled(Box::pin(crate::nodes::links::configure(&run.daemon))),
         run.inject_faults(),
         run.serve_metrics(metrics_listener)
     );
@@ -221,10 +222,11 @@ impl RunningDaemon {
         let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
     }
 
-    /// Does the leader's work whenever this node leads.
+    /// Does the leader's work whenever this node leads, and sends notifications.
     async fn lead(&self) {
         let leader = DaemonApiService(self.daemon.clone());
-        self.guests_off.run_until_cancelled(Box::pin(pollux_leader::lead(&leader))).await;
+        let work = join(Box::pin(pollux_leader::lead(&leader)), Box::pin(crate::notifications::run(&leader)));
+        self.guests_off.run_until_cancelled(work).await;
     }
 
     /// Runs this node's injected faults.
@@ -250,9 +252,14 @@ impl RunningDaemon {
                 bind_address::prune_old_addresses(&self.daemon, self.node.clone()).await;
             }
         };
-        let clearing = Box::pin(storage::vm_creation_journal::clean_up(&self.daemon, left));
+        let clearing = Box::pin(async {
+            storage::vm_creation_journal::clean_up(&self.daemon, left).await;
+            DaemonApiService(self.daemon.clone()).restart_transfers().await;
+        });
         let sweeping = retained_memory::sweep(&self.daemon);
-        self.shutdown.requested.run_until_cancelled(join3(settling, clearing, sweeping)).await;
+        let (uplinks, ca_key) =
+            (Box::pin(uplink_monitor::run(&self.daemon)), Box::pin(ca_key_replication::run(&self.daemon)));
+        self.shutdown.requested.run_until_cancelled(join5(settling, clearing, sweeping, uplinks, ca_key)).await;
         Ok(())
     }
 
@@ -268,11 +275,17 @@ impl RunningDaemon {
         let facts = if daemon.is_witness() {
             host_info::for_witness()
         } else {
-            host_info::gather(&*daemon.host, daemon.authority.is_some()).await
+            host_info::gather(&*daemon.host, daemon.authority.get().is_some()).await
         };
         let (consensus, node) = (&daemon.consensus, daemon.identity.node());
-        let proposal =
-            |command| Proposal { user: None, id: daemon.minter.next_id(), by: node, at: daemon.wall.now(), command };
+        let proposal = |command| Proposal {
+            user: None,
+            trigger: None,
+            id: daemon.minter.next_id(),
+            by: node,
+            at: daemon.wall.now(),
+            command,
+        };
         let incarnation =
             startup_entries::begin_incarnation(consensus, node, (self.node.listen, facts), proposal).await?;
         dir.remove_bootstrap_file()?;
@@ -293,7 +306,7 @@ impl RunningDaemon {
             me,
             cluster: self.node.origin.clone().unwrap_or_else(|| daemon.identity.cluster().to_string()),
             consensus: daemon.consensus.clone(),
-            endpoint: daemon.endpoint.clone(),
+            endpoint: daemon.endpoint.for_purpose(pollux_link::LinkPurpose::Storage),
             boot_id,
             mounts: self.dir.pools(),
             bulk,
@@ -414,13 +427,14 @@ async fn open_daemon(
         weak_self: weak_self.clone(),
         dir: StateDir::open(&config.dir),
         identity,
-        authority,
+        authority: authority.map(OnceLock::from).unwrap_or_default(),
         consensus,
         endpoint,
         host,
         changes: watch::Sender::new(0),
         metrics,
         usage_history: parking_lot::Mutex::default(),
+        uplinks: parking_lot::Mutex::default(),
         image_tool: QemuImg {
             program: QEMU_IMG.into(),
             identity: config.users.for_image_tool(),

@@ -83,6 +83,7 @@ fn record_result(result: &OperationResult) {
             RESULTS[0]
         }
         OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied => RESULTS[0],
+        OperationResult::Rebuilt | OperationResult::Balanced => RESULTS[0],
         OperationResult::Failed { .. } => RESULTS[1],
         OperationResult::Cancelled => RESULTS[2],
     };

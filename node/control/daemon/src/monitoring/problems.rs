@@ -7,7 +7,6 @@ use std::{
 
 use pollux_agent::host_ms;
 use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogHealthView};
-use pollux_leader::ha_restart::suspension;
 use pollux_raft::ConsensusStatus;
 use pollux_state::{
     ClusterState, UnixMs,
@@ -29,8 +28,8 @@ const SAFE_VOTERS: usize = 3;
 
 /// The remedy for a log that cannot be written.
 const LOG_REPAIR_ADVICE: &str = "free space on the file system of its state directory, or repair its disk; the node then \
-    rejoins automatically. Until then its VMs keep running, but cannot be stopped or migrated, and do not restart on \
-    other nodes";
+    rejoins automatically. Until then it does not vote and gets no VMs. Its own keep running, and protected ones \
+    migrate away after a minute";
 
 pub(crate) fn collect(
     state: &ClusterState,
@@ -41,6 +40,7 @@ pub(crate) fn collect(
     let down = down_from_views(nodes);
     let mut problems = log_problems(state, status, quorum);
     problems.extend(node_problems(state, nodes, &down));
+    problems.extend(crate::nodes::uplink_monitor::problems(state, &down));
     problems.extend(vm_problems(state, &down));
     problems.extend(memory_problems(state));
     problems.extend(voter_problem(nodes, quorum));
@@ -85,14 +85,14 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
         }
         match node.log {
             RaftLogHealthView::Failed => {
-                let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
+                let what = format!("node {name} cannot write its log: {}", node.log_trouble);
                 report(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE);
                 continue;
             }
             RaftLogHealthView::Low => report(
                 ProblemCode::LogSpaceLow,
                 format!("node {name} is low on space for its log: {}", node.log_trouble),
-                "free space on the file system of its state directory; with a full disk the node accepts no changes",
+                "free space on the file system of its state directory; with a full disk the node cannot vote",
             ),
             RaftLogHealthView::Ok | RaftLogHealthView::Unknown => {}
         }
@@ -244,11 +244,13 @@ pub(crate) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) ->
 
 /// Gaps in HA: restarts are suspended, or no node could take a failed host's VMs. Also returns those VMs' names.
 pub(crate) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
-    if !state.vms.values().any(|vm| vm.protection != Protection::None) {
+    let rebuilds =
+        state.settings.rebuild_after_ms().is_some() && state.volumes.values().any(|it| it.replicas.len() > 1);
+    if !rebuilds && !state.vms.values().any(|vm| vm.protection != Protection::None) {
         return Default::default();
     }
     let (halt, (no_capacity, vms)) =
-        (suspension(state, down, now).map(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
+        (state.suspension(down, now).map(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
     (halt.into_iter().chain(no_capacity).collect(), vms)
 }
 
@@ -257,7 +259,7 @@ fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
         HaSuspension::Paused(until) => Problem::new(
             ProblemCode::HealingPaused,
             format!(
-                "a user has paused the automatic restart of VMs from unresponsive hosts, for another {} min",
+                "a user has paused the automatic restart of VMs from unresponsive hosts, and all other healing, for another {} min",
                 until.saturating_sub(now).div_ceil(60_000)
             ),
             "none, the pause expires automatically; or end it with `pollux cluster resume-healing`",
@@ -266,7 +268,7 @@ fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
             ProblemCode::FailureStorm,
             format!(
                 "{unresponsive} of {total} nodes are unresponsive at the same time: this may be a network failure, so \
-                 their VMs do not restart on other nodes"
+                 their VMs do not restart on other nodes, and no replicas are rebuilt"
             ),
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`",
         ),

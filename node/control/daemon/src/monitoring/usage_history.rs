@@ -15,6 +15,8 @@ use crate::metrics::float;
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Readings that are kept: an hour.
 const HISTORY_LEN: usize = 720;
+/// Readings in a mean: five minutes.
+const MEAN_LEN: usize = 60;
 
 /// The counters at one instant.
 #[derive(Debug, Clone, Default)]
@@ -38,6 +40,13 @@ pub(crate) struct UsageInterval {
     pub(crate) vms: BTreeMap<VmId, ResourceUsageSample>,
 }
 
+/// Mean CPU usage, in percent of the host's CPUs and of each guest's vCPUs.
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct MeanCpuUsage {
+    pub(crate) host: f64,
+    pub(crate) vms: BTreeMap<VmId, f64>,
+}
+
 /// A ring buffer of usage intervals.
 #[derive(Debug, Default)]
 pub(crate) struct UsageHistory {
@@ -58,6 +67,16 @@ impl UsageHistory {
 
     pub(crate) fn latest(&self) -> Option<UsageInterval> {
         self.intervals.back().cloned()
+    }
+
+    /// A guest that has been here for a part of the time counts for that part, as it does in the host's figure.
+    pub(crate) fn mean_cpu(&self) -> MeanCpuUsage {
+        let (mut mean, count) = (MeanCpuUsage::default(), float(self.intervals.len().min(MEAN_LEN) as u64));
+        for interval in self.intervals.iter().rev().take(MEAN_LEN) {
+            mean.host += interval.host.cpu_percent / count;
+            interval.vms.iter().for_each(|(vm, usage)| *mean.vms.entry(*vm).or_default() += usage.cpu_percent / count);
+        }
+        mean
     }
 
     /// The usage of a guest, or else of the host, oldest first.

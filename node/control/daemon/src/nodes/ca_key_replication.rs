@@ -1,13 +1,19 @@
 //! Copies the cluster's CA key to a second node, so that hosts can still join after the loss of the first.
 
+use std::time::Duration;
+
 use pollux_api::{ApiError, ErrorCode, NodeView};
 use pollux_auth::HttpsCertificateError;
 use pollux_link::{ClusterCa, ClusterCaError};
-use pollux_state::{feature_level::TOKEN_CLOCKS_SINCE, id::NodeId};
+use pollux_state::{
+    Command,
+    feature_level::{HEALING_SINCE, TOKEN_CLOCKS_SINCE},
+    id::NodeId,
+};
 use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
-    api_helpers::DaemonApiService,
+    api_helpers::{DaemonApiService, propose, wait_applied},
     daemon_context::DaemonContext,
     name_lookup::find_node,
     peers::{
@@ -15,6 +21,9 @@ use crate::{
         rpc_client,
     },
 };
+
+/// Interval between checks whether the key needs another copy.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A failure to use or copy the cluster's CA key.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +44,8 @@ pub(crate) enum ClusterCaKeyError {
     Refused { node: String, source: RemoteError },
     #[error(transparent)]
     Transfer(ApiError),
+    #[error("the key could not be saved: {0}")]
+    Interrupted(#[source] tokio::task::JoinError),
     #[error(transparent)]
     Authority(#[from] ClusterCaError),
     #[error(transparent)]
@@ -62,12 +73,15 @@ impl DaemonApiService {
                 return Err(ApiError::new(ErrorCode::UpgradeRequired, message)
                     .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
             }
-            let holder = state.nodes.values().find(|node| node.authority).map(|node| node.id).ok_or_else(|| {
+            let holders = state.nodes.values().filter(|node| node.authority).map(|node| node.id);
+            let holder = holders.min_by_key(|node| state.availability.down.contains(node)).ok_or_else(|| {
                 ApiError::new(ErrorCode::NoCaKey, "no node holds the cluster's CA key").todo(
                     "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
                 )
             })?;
             rpc_client::ca_key_command(&self.0, holder, ask::SendCaKey(node.id), "copy the CA key").await?;
+            // Catches up with the entry that records the copy.
+            self.state().await;
         }
         pollux_http::Cluster::node(self, name).await
     }
@@ -78,13 +92,13 @@ pub(crate) async fn send_key(daemon: &DaemonContext, to: NodeId) -> Result<(), C
     if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
         return Err(ClusterCaKeyError::NotMember(to));
     }
-    let authority = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
+    let authority = daemon.authority.get().ok_or(ClusterCaKeyError::NoKey)?;
     let key = ask::StoreCaKey(CaKey(authority.to_pem()));
     rpc_client::ca_key_command(daemon, to, key, "store the CA key").await.map_err(ClusterCaKeyError::Transfer)
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.
-pub(crate) fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(), ClusterCaKeyError> {
+pub(crate) async fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(), ClusterCaKeyError> {
     if daemon.is_witness() {
         return Err(ClusterCaKeyError::Witness);
     }
@@ -92,7 +106,31 @@ pub(crate) fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(), Clust
     if authority.fingerprint() != daemon.identity.ca_fingerprint() {
         return Err(ClusterCaKeyError::OtherCluster);
     }
-    authority.save(&daemon.dir.authority())?;
-    tracing::info!("this node has received the cluster's CA key, and uses it after the next restart of its daemon");
+    let path = daemon.dir.authority();
+    let saved = tokio::task::spawn_blocking(move || authority.save(&path).map(|()| authority)).await;
+    // A second copy is the same key.
+    let _ = daemon.authority.set(saved.map_err(ClusterCaKeyError::Interrupted)??);
+    tracing::info!("this node has received the cluster's CA key");
+    // In an older cluster, the others learn of it at the next start of this daemon.
+    if daemon.applied().level >= HEALING_SINCE {
+        let stored = propose(daemon, daemon.minter().next_id(), Command::CaKeyStored {}).await;
+        wait_applied(daemon, stored.map_err(ClusterCaKeyError::Transfer)?.1).await;
+    }
     Ok(())
+}
+
+/// Copies the key to another node whenever this one has the only copy. Never returns.
+pub(crate) async fn run(daemon: &DaemonContext) {
+    let mut delay = CHECK_INTERVAL;
+    loop {
+        tokio::time::sleep(delay).await;
+        let copy = pollux_healing::ca_key::next_copy(&daemon.applied(), daemon.wall.now());
+        delay = CHECK_INTERVAL;
+        if let Some((_, to)) = copy.filter(|(from, _)| *from == daemon.identity.node())
+            && let Err(error) = send_key(daemon, to).await
+        {
+            tracing::warn!(to = daemon.name_of(to), %error, "cannot copy the cluster's CA key");
+            delay *= 5;
+        }
+    }
 }

@@ -29,7 +29,7 @@ pub(crate) async fn admit(
     at: UnixMs,
     request: JoinRequest,
 ) -> Result<JoinReply, RpcErrorReply> {
-    let Some(authority) = &daemon.authority else {
+    let Some(authority) = daemon.authority.get() else {
         let reason = "this node does not have the cluster's CA key; ask one that has it";
         return Err(RpcErrorReply::new(rpc_error_codes::TRY_ANOTHER_NODE, reason));
     };
@@ -40,7 +40,8 @@ pub(crate) async fn admit(
         address: request.address,
         key: key_hash(&key),
     };
-    let proposal = Proposal { user: None, id: daemon.minter().next_id(), by: daemon.identity.node(), at, command };
+    let proposal =
+        Proposal { user: None, trigger: None, id: daemon.minter().next_id(), by: daemon.identity.node(), at, command };
     let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
     let applied = applied.map_err(|error| propose_error_to_fault(&error))?;
     let index = applied.index;

@@ -7,6 +7,8 @@ pub(crate) mod dead_host_problems;
 pub(crate) mod host_check;
 pub(crate) mod host_info;
 pub(crate) mod join_admission;
+pub(crate) mod links;
 pub(crate) mod node_removal;
 pub(crate) mod quorum_loss_recovery;
+pub(crate) mod uplink_monitor;
 pub(crate) mod witness_disk_durability;

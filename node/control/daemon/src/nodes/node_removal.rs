@@ -79,8 +79,9 @@ impl DaemonApiService {
             return Ok(());
         }
         let message = format!("only {} has the cluster's CA key: without it no host could join any more", node.name);
-        Err(ApiError::new(ErrorCode::NodeInUse, message).node(&node.name)
-            .todo("copy the key to another node first: `pollux cluster share-key --with NODE`, then restart that node's daemon"))
+        Err(ApiError::new(ErrorCode::NodeInUse, message)
+            .node(&node.name)
+            .todo("copy the key to another node first: `pollux cluster share-key --with NODE`"))
     }
 
     /// Releases all VMs of a lost node, if the operator saw the current generation of each and the `last` step would

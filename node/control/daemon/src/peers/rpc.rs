@@ -37,6 +37,8 @@ const PIN_MS_MAX: u64 = 2_000;
 /// secondary must follow.
 const PLUG_MS_MAX: u64 = 25_000;
 
+/// Timeout for storing the CA key and committing that, in milliseconds.
+const STORE_KEY_MS_MAX: u64 = 4_000;
 /// Timeout for injecting a fault, which must be committed first, in milliseconds.
 const INJECT_MS_MAX: u64 = 9_000;
 
@@ -123,7 +125,7 @@ rpcs! {
     /// Sends the cluster's CA key to the given node.
     SendCaKey as "GiveKey"(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
     /// Stores the CA key.
-    StoreCaKey as "TakeKey"(key: CaKey) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    StoreCaKey as "TakeKey"(key: CaKey) -> Result<(), RemoteError>, STORE_KEY_MS_MAX, Again;
     /// Creates the certificate of the HTTPS CA.
     HttpsCaCertificate as "WebAuthority" -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
     /// Signs a node's HTTPS certificate.
@@ -134,6 +136,10 @@ rpcs! {
     Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again;
     /// The last hour of usage of a guest, or else of the host.
     UsageHistory as "Past"(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again;
+    /// The mean CPU usage of the host and its guests in the last minutes.
+    MeanCpuUsage -> crate::monitoring::usage_history::MeanCpuUsage, RPC_MS_MAX, Again;
+    /// Whether the node could listen on this address.
+    CheckAddress(address: std::net::SocketAddr) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
     /// Snapshots the disks of a running VM.
     Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// Notifies a guest that its volume has grown.
@@ -204,6 +210,9 @@ pub(crate) struct GuestProblems {
     /// The node's clock, in milliseconds since 1970.
     #[serde(default)]
     pub(crate) clock: Option<u64>,
+    /// The links on which a peer does not respond.
+    #[serde(default)]
+    pub(crate) failed_links: Vec<(NodeId, u8)>,
 }
 
 /// The key in transit. `Debug` hides it, so that it is never printed by mistake.

@@ -142,8 +142,14 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
         }
         RpcRequest::HttpsAddress => json::<ask::HttpsAddress>(&daemon.port.lock()),
         RpcRequest::Usage => json::<ask::Usage>(&daemon.usage_history.lock().latest()),
+        RpcRequest::MeanCpuUsage => json::<ask::MeanCpuUsage>(&daemon.usage_history.lock().mean_cpu()),
+        RpcRequest::CheckAddress(address) => {
+            json::<ask::CheckAddress>(&for_peer(crate::nodes::links::check_local_address(address)))
+        }
         RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.usage_history.lock().series(vm)),
-        RpcRequest::StoreCaKey(key) => json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(daemon, &key))),
+        RpcRequest::StoreCaKey(key) => {
+            json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(daemon, &key).await))
+        }
     };
     response.map(Bytes::from)
 }
@@ -180,6 +186,7 @@ fn local_problems(daemon: &DaemonContext) -> GuestProblems {
         cut_off: each(nic_errors),
         stalled: each(stall_reason),
         clock: Some(daemon.wall.now()),
+        failed_links: daemon.endpoint.failed_links(),
     }
 }
 
@@ -200,7 +207,16 @@ fn stall_reason(daemon: &DaemonContext, vm: VmId) -> Option<String> {
 /// Why NICs of a local guest are disconnected, if any are.
 fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
     let nics = daemon.vms()?.disconnected_nics(vm).into_iter().map(|(mac, reason)| format!("{mac}: {reason}"));
-    nics.reduce(|all, one| format!("{all}; {one}"))
+    let disconnected = nics.reduce(|all, one| format!("{all}; {one}"));
+    disconnected.or_else(|| {
+        let state = daemon.applied();
+        let vm = state
+            .vms
+            .get(&vm)
+            .filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == daemon.identity.node()))?;
+        let nic = vm.spec.nics.iter().find(|nic| daemon.uplinks.lock().is_down(&nic.bridge))?;
+        Some(format!("{}: its bridge {} has lost its uplink", nic.mac, nic.bridge))
+    })
 }
 
 /// Why a local guest's firmware variables cannot be saved, if so.

@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 use pollux_api::{Problem, ProblemCode};
-use pollux_pools::PoolCapacity;
+use pollux_pools::{PoolCapacity, PoolUsage};
 use pollux_state::{
     ClusterState,
     frozen_reason_texts::NEARLY_FULL,
@@ -15,23 +15,26 @@ use pollux_state::{
     volume::{Pool, Volume},
 };
 
-use super::usage_on;
-use crate::{
-    api_helpers::{DaemonApiService, DownNodes},
-    name_list_format::format_names,
-};
+use crate::name_list_format::format_names;
 
 /// The space of all pools whose nodes answer.
 pub(crate) type SpaceByPool = BTreeMap<PoolId, PoolCapacity>;
 
-impl DaemonApiService {
-    /// Asks the nodes that are up for the space in their pools.
-    pub(crate) async fn pool_space(&self, state: &ClusterState, down: &DownNodes) -> SpaceByPool {
-        let nodes = state.pools.values().map(|pool| pool.node);
-        let nodes: BTreeSet<NodeId> = nodes.filter(|node| !down.contains(node)).collect();
-        let reports = usage_on(&self.0, &nodes).await.into_iter();
-        reports.filter_map(|usage| Some((usage.pool, usage.space.ok()?))).collect()
-    }
+/// The space in the pools that can be used.
+pub(crate) fn space_by_pool(reports: &[PoolUsage]) -> SpaceByPool {
+    reports.iter().filter_map(|usage| Some((usage.pool, usage.space.clone().ok()?))).collect()
+}
+
+/// Pools that cannot be used and have no replicas, so that no volume's problem names them.
+pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) -> Vec<Problem> {
+    let is_empty = |pool| state.volumes.values().flat_map(|it| it.replicas.values()).all(|it| it.pool != pool);
+    let failed = reports.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().err()?)));
+    let problems = failed.filter(|(pool, _)| is_empty(*pool)).map(|(pool, why)| {
+        let place = state.pool_location(pool);
+        let todo = format!("repair its disk, or remove it: `pollux pool remove {place}`");
+        Problem::new(ProblemCode::PoolFailed, format!("pool {place} cannot be used: {why}"), todo).pools([place])
+    });
+    problems.collect()
 }
 
 /// Problems of all pools that hold replicas and have a tenth of their space left, or less.

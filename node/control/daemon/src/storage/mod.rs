@@ -31,11 +31,12 @@ use pollux_api::{
 use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
-    id::{Generation, NodeId, OpId, PoolId, ReplicaId},
+    id::{Generation, NodeId, OpId, PoolId, ReplicaId, VolumeId},
     vm::HotpluggableDevice,
     volume::{Pool, StorageMigrationStage, Volume},
 };
 
+use self::transfers::TransferRequest;
 use crate::{
     api_helpers::{DaemonApiService, DownNodes, down_nodes},
     name_lookup::{find_node, find_vm, not_found},
@@ -49,7 +50,7 @@ use crate::{
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
 pub(crate) use job_created_volumes::{discard_volumes, wait_created};
 pub(crate) use live_status::local_volume_status;
-pub(crate) use low_space_warnings::{SpaceByPool, capacity_problems};
+pub(crate) use low_space_warnings::{SpaceByPool, capacity_problems, failed_pool_problems, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
 pub(crate) use pools::{add_local_pool, local_usage, usage_on};
@@ -209,8 +210,7 @@ impl Storage for DaemonApiService {
     }
 
     async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<ImportExportJobView, ApiError> {
-        let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
-        self.0.uploads.discard_on_error(paths, self.import(name, request).await).await
+        self.start_transfer(TransferRequest::Import(name.to_owned(), request)).await
     }
 
     async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
@@ -220,23 +220,21 @@ impl Storage for DaemonApiService {
     }
 
     async fn install_vm(&self, request: InstallVm) -> Result<ImportExportJobView, ApiError> {
-        let paths = request.discs.clone();
-        self.0.uploads.discard_on_error(paths, Box::pin(self.create_with_installer(request)).await).await
+        self.start_transfer(TransferRequest::VmFromIso(Box::new(request))).await
     }
 
     async fn import_vm(&self, request: ImportVm) -> Result<ImportExportJobView, ApiError> {
-        let paths = [&request.image.path].into_iter().chain(&request.seed).cloned().collect();
-        self.0.uploads.discard_on_error(paths, Box::pin(self.create_from_image(request)).await).await
+        self.start_transfer(TransferRequest::VmFromImage(Box::new(request))).await
     }
 
     async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<ImportExportJobView, ApiError> {
-        self.export(name, request).await
+        self.start_transfer(TransferRequest::Export(name.to_owned(), request)).await
     }
 
     async fn transfer(&self, id: &str) -> Result<ImportExportJobView, ApiError> {
-        id.parse().ok().and_then(|id| self.0.transfers.find(id)).ok_or_else(|| {
+        id.parse().ok().and_then(|id| self.find_transfer(id)).ok_or_else(|| {
             ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
-                .todo("a restart of the daemon ends its transfers; start the transfer again")
+                .todo("a restarted daemon forgets the transfers that have ended; see `pollux events`")
         })
     }
 
@@ -279,6 +277,20 @@ impl DaemonApiService {
             None => None,
         };
         views::volume(state, volume, down, live.as_ref())
+    }
+
+    /// The progress of filling the new replica of a rebuild.
+    pub(crate) async fn rebuild_progress(
+        &self,
+        state: &ClusterState,
+        volume: VolumeId,
+        to: ReplicaId,
+    ) -> Option<ProgressView> {
+        let writer = state.writer(state.volumes.get(&volume)?)?;
+        let live = rpc_client::query(&self.0, writer.node, ask::Volume(volume)).await??;
+        let (sent_bytes, left) = live_status::copy_progress([&live].into_iter(), &[to.0].into());
+        let pages_left = left.div_ceil(pollux_wire::limits::PAGE_BYTES as u64);
+        Some(ProgressView { phase: "copying".to_owned(), sent_bytes, pages_left, ..ProgressView::default() })
     }
 
     /// The progress of the volumes that migrate with a VM in `op`; `None` if none is in progress.

@@ -45,8 +45,9 @@ pub(crate) fn volume_problem(
     }
     let faults = faults(state, volume, down, space);
     let (place, first) = faults.first()?;
-    let (all, name) = (volume.replicas.len(), &volume.name);
-    let usable = all - faults.len();
+    let (all, name) = (state.wanted_replicas(volume), &volume.name);
+    let is_usable = |id: &&ReplicaId| volume.set.contains(id) && fault(state, volume, **id, down).is_none();
+    let usable = volume.replicas.keys().filter(is_usable).count();
     let details: Vec<String> = faults.iter().map(|(place, fault)| fault.describe(place)).collect();
     let details = details.join("; ");
     if usable == 0 {
@@ -73,7 +74,13 @@ pub(crate) fn volume_problem(
         return Some(Problem::new(ProblemCode::VolumeUnavailable, what, todo).volumes([name]));
     }
     let what = format!("volume {name} has {usable} of {all} replicas in sync: {details}");
-    Some(Problem::new(ProblemCode::VolumeDegraded, what, first.advice(name, place, true)).volumes([name]))
+    let todo = match state.rebuild_of(volume.id) {
+        Some(rebuild) => {
+            format!("none, it is being rebuilt; see the progress with `pollux op watch {:.8}`", rebuild.op.to_string())
+        }
+        None => first.advice(name, place, true),
+    };
+    Some(Problem::new(ProblemCode::VolumeDegraded, what, todo).volumes([name]))
 }
 
 /// The unusable replicas, by pool.
@@ -101,7 +108,9 @@ fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> 
     }
     let name = &volume.name;
     let what = format!("an import into volume {name} was never finished, and its content is incomplete");
-    let todo = format!("delete it (`pollux volume delete {name}`) and import it again");
+    let todo = format!(
+        "the import restarts when its node is back; otherwise delete the volume (`pollux volume delete {name}`) and import it again"
+    );
     Some(Problem::new(ProblemCode::VolumeIncomplete, what, todo).volumes([name]))
 }
 

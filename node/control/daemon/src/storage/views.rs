@@ -51,6 +51,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
         promised_bytes: within().map(|volume| volume.size).fold(0, u64::saturating_add),
         replicas: within().count() as u64,
         since: pool.since,
+        rack: state.nodes.get(&pool.node).and_then(|node| node.rack.clone()),
     }
 }
 
@@ -87,6 +88,7 @@ pub(super) fn volume(
         generation: volume.generation.0,
         version: volume.version,
         replicas,
+        wanted_replicas: state.wanted_replicas(volume) as u64,
         moving: volume.moving.map(|moving| VolumeMoveView {
             operation: moving.op.to_string(),
             from: state.replica_location(volume, moving.from),
@@ -99,7 +101,13 @@ pub(super) fn volume(
             .to_owned(),
             keep_ms: match state.operations.get(&moving.op).map(|operation| &operation.kind) {
                 Some(OperationKind::MoveVolume { keep_ms, .. }) => *keep_ms,
-                Some(OperationKind::Migrate { .. } | OperationKind::Drain { .. }) | None => 0,
+                Some(
+                    OperationKind::Migrate { .. }
+                    | OperationKind::Drain { .. }
+                    | OperationKind::Rebuild { .. }
+                    | OperationKind::Balance,
+                )
+                | None => 0,
             },
         }),
         open_requests: live.map(|live| live.open),

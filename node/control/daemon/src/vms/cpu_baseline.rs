@@ -48,7 +48,7 @@ fn choose<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>, machine: String
     // Hosts that can run VMs.
     let hosts: Vec<&HostCapabilities> = hosts.filter(|host| !host.qemu.is_empty()).collect();
     let machine = if machine.is_empty() {
-        let common = hosts.iter().filter_map(|host| version(&host.qemu)).min().unwrap_or(OLDEST);
+        let common = hosts.iter().filter_map(|host| host.qemu_version()).min().unwrap_or(OLDEST);
         let (major, minor) = common.clamp(OLDEST, NEWEST);
         format!("pc-q35-{major}.{minor}")
     } else {
@@ -65,12 +65,6 @@ fn choose<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>, machine: String
         LEVELS.iter().position(|(name, _)| name.eq_ignore_ascii_case(&cpu))
     };
     (machine, level.map_or(cpu, |level| LEVELS[level].1.to_owned()))
-}
-
-/// The version in QEMU's own text: 10.0 for `10.0.2 (Debian 1:10.0.2+ds-2)`.
-fn version(qemu: &str) -> Option<(u32, u32)> {
-    let mut numbers = qemu.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 #[cfg(test)]

@@ -168,9 +168,11 @@ impl DaemonApiService {
     ) -> Result<NodeId, ApiError> {
         let local = self.0.identity.node();
         let home = scheduling::initial_home(state, down.clone(), guest, local)?;
-        if self.is_isolated(home, guest.spec).await {
+        if !self.cut_off_bridges(home, guest.spec).await.is_empty() {
             for other in VmScheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
-                if !self.is_isolated(other, guest.spec).await && self.start_blocker(other, guest.spec).await.is_none() {
+                if self.cut_off_bridges(other, guest.spec).await.is_empty()
+                    && self.start_blocker(other, guest.spec).await.is_none()
+                {
                     return Ok(other);
                 }
             }

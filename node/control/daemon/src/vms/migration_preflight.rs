@@ -95,8 +95,8 @@ impl MigrationPreflightChecker<'_> {
             found.extend(affinity_blockers(state, vm, to));
         }
         if let Some(from) = owner.filter(|from| from.id != to.id) {
-            found.extend(source_blocker(from, health));
-            let live = live_blockers(&vm.spec, from, to).into_iter();
+            found.extend(source_blocker(from, health, state.level));
+            let live = live_blockers(state, &vm.spec, from, to).into_iter();
             found.extend(live.map(|blocker| Blocker::new(blocker.kind.into(), blocker.message)));
         }
         // The VM already fits on its owner's host.
@@ -310,12 +310,14 @@ fn target_blocker(to: &Node, health: &NodeHealthMap) -> Option<Blocker> {
 }
 
 /// A blocker on the source, which must learn of the migration and commit its own steps.
-fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Blocker> {
+fn source_blocker(from: &Node, health: &NodeHealthMap, level: u32) -> Option<Blocker> {
     let health = health.as_ref()?.get(&from.id)?;
     let reason = match (&health.log, health.verdict) {
-        (RaftLogHealth::Failed { .. }, _) => "cannot write its log".to_owned(),
+        (RaftLogHealth::Failed { .. }, _) if level < pollux_state::feature_level::HEALING_SINCE => {
+            "cannot write its log".to_owned()
+        }
         (_, LivenessVerdict::Down) => format!("is down: no heartbeat for {} s", health.silent_ms / 1000),
-        (RaftLogHealth::Well | RaftLogHealth::Low { .. }, LivenessVerdict::Alive | LivenessVerdict::Suspect) => {
+        (_, LivenessVerdict::Alive | LivenessVerdict::Suspect) => {
             return None;
         }
     };
@@ -373,6 +375,9 @@ mod tests {
             labels: Default::default(),
             drain: None,
             witness: false,
+            rack: None,
+            lost_uplinks: Default::default(),
+            links: Default::default(),
         }
     }
 
@@ -384,10 +389,11 @@ mod tests {
         };
         let log_failed = health(LivenessVerdict::Alive, RaftLogHealth::Failed { why: "no space left".into() });
         let down = health(LivenessVerdict::Down, RaftLogHealth::Well);
-        assert!(source_blocker(&node(1), &health(LivenessVerdict::Alive, RaftLogHealth::Well)).is_none());
-        assert!(source_blocker(&node(1), &log_failed).unwrap().what.contains("cannot write its log"));
-        assert!(source_blocker(&node(1), &down).unwrap().what.contains("is down"));
+        assert!(source_blocker(&node(1), &health(LivenessVerdict::Alive, RaftLogHealth::Well), 6).is_none());
+        assert!(source_blocker(&node(1), &log_failed, 6).unwrap().what.contains("cannot write its log"));
+        assert!(source_blocker(&node(1), &down, 6).unwrap().what.contains("is down"));
+        assert!(source_blocker(&node(1), &log_failed, 7).is_none(), "it follows the log in memory");
         assert!(target_blocker(&node(1), &log_failed).unwrap().what.contains("no space left"));
-        assert!(source_blocker(&node(2), &down).is_none(), "nothing is known of it");
+        assert!(source_blocker(&node(2), &down, 6).is_none(), "nothing is known of it");
     }
 }

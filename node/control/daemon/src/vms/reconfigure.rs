@@ -117,8 +117,22 @@ impl Changes for DaemonApiService {
     }
 
     async fn set_volume(&self, name: &str, request: SetVolume) -> Result<VolumeView, ApiError> {
-        let volume = find_volume(&*self.state().await, name)?.id;
-        self.propose(VolumeCommand::SetSerial { volume, serial: request.serial }.into()).await?;
+        let state = self.state().await;
+        let volume = find_volume(&state, name)?;
+        let mut commands: Vec<Command> = Vec::new();
+        if let Some(wanted) = request.replicas {
+            commands.push(self.replica_count_command(&state, volume, wanted).await?);
+        }
+        commands.extend(request.serial.map(|serial| VolumeCommand::SetSerial { volume: volume.id, serial }.into()));
+        if commands.is_empty() {
+            return Err(ApiError::invalid("the request changes nothing")
+                .volume(name)
+                .todo("give `serial` or `replicas`"));
+        }
+        crate::api_helpers::dry_run_commands(&self.0, &state, &commands)?;
+        for command in commands {
+            self.propose(command).await?;
+        }
         self.volume(name).await
     }
 

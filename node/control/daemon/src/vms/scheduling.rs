@@ -1,16 +1,17 @@
-//! API handlers for drains, affinity rules and balancing. [`pollux_state::placement`] makes the decisions.
+//! API handlers for drains, affinity rules, balancing and settings. [`pollux_state::placement`] makes the decisions.
 
 use std::collections::BTreeSet;
 
 use pollux_api::{
-    ApiError, BalanceVmsRequest, DrainNode, DrainPlan, ErrorCode, HealingView, LoadBalancePlanView, MigrateVm,
-    NodeView, PlannedBalanceMigration, SetHaRestartMode, SetNodeLabelsRequest, SetVmAffinity, Subjects,
-    VmDrainPlanView, VmView,
+    ApiError, BalanceVmsRequest, ClusterSettingsView, DrainNode, DrainPlan, ErrorCode, HealingView,
+    LoadBalancePlanView, MigrateVm, NodeView, PlannedBalanceMigration, SetClusterSettings, SetHaRestartMode,
+    SetNodeLabelsRequest, SetNodeRack, SetVmAffinity, Subjects, VmDrainPlanView, VmView,
 };
+use pollux_healing::balance::{BalanceMode, BalanceStep, Balancer};
 use pollux_http::{Cluster as _, Hosts};
 use pollux_state::{
-    ClusterState, Command, VmCommand,
-    feature_level::SUCCESSORS_SINCE,
+    ApplyOutcome, ClusterState, Command, VmCommand,
+    feature_level::{HEALING_SINCE, SUCCESSORS_SINCE},
     ha_settings::HaRestartOverrides,
     id::{NodeId, VmId},
     node::{DrainSpec, Node},
@@ -22,6 +23,7 @@ use pollux_state::{
 
 use crate::{
     api_helpers::{DaemonApiService, down_nodes},
+    healing::settings,
     name_list_format::format_names,
     name_lookup::{find_host, find_node, find_vm},
     nodes::dead_host_problems,
@@ -43,7 +45,8 @@ pub(crate) fn initial_home(
     preferred: NodeId,
 ) -> Result<NodeId, ApiError> {
     let scheduler = VmScheduler::new(state, down);
-    let fits = state.nodes.get(&preferred).is_some_and(|node| scheduler.blockers(guest, node).is_empty());
+    let suits = |node: &Node| scheduler.blockers(guest, node).is_empty() && scheduler.rack_conflicts(guest, node) == 0;
+    let fits = state.nodes.get(&preferred).is_some_and(|node| suits(node) && node.lost_uplink_of(guest.spec).is_none());
     match if fits { Some(preferred) } else { scheduler.best_node(guest, None) } {
         Some(home) => Ok(home),
         // Memory may be overcommitted: that is the decision of the user who creates the VM.
@@ -202,7 +205,7 @@ impl Hosts for DaemonApiService {
         let without: BTreeSet<VmId> = without.collect::<Result<_, _>>()?;
         self.check_drainable(name, &request.without).await?;
         let deadline = request.within_s.map(|within| self.0.wall.now().saturating_add(within.saturating_mul(1000)));
-        let options = DrainSpec { reason: request.reason, deadline, without, over: None };
+        let options = DrainSpec { reason: request.reason, deadline, without, over: None, replicas: request.replicas };
         self.propose(Command::DrainNode { node, drain: Some(options) }).await?;
         self.node(name).await
     }
@@ -234,14 +237,44 @@ impl Hosts for DaemonApiService {
             despite_storm_until: until(request.despite_storm_s),
         };
         self.propose(Command::SetHealing { healing }).await?;
-        let later = |until: u64| Some(until).filter(|until| *until > now);
-        let (paused_until, despite_storm_until) = (later(healing.paused_until), later(healing.despite_storm_until));
-        Ok(HealingView { active: paused_until.is_none(), paused_until, despite_storm_until })
+        Ok(settings::pause_view(healing, now))
+    }
+
+    async fn settings(&self) -> Result<ClusterSettingsView, ApiError> {
+        Ok(settings::view(&self.applied(), self.0.wall.now()))
+    }
+
+    async fn set_settings(&self, request: SetClusterSettings) -> Result<ClusterSettingsView, ApiError> {
+        self.propose(settings::command(&*self.state().await, &request)?).await?;
+        self.settings().await
+    }
+
+    async fn add_link(&self, name: &str, request: pollux_api::AddNodeLink) -> Result<NodeView, ApiError> {
+        let state = self.state().await;
+        self.propose(self.link_command(&state, find_node(&state, name)?, &request).await?).await?;
+        self.node(name).await
+    }
+
+    async fn remove_link(&self, name: &str, number: &str) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.state().await, name)?.id;
+        let number =
+            number.parse().map_err(|_| ApiError::invalid(format!("{number:?} is not the number of a link")))?;
+        self.propose(Command::SetLink { node, number, link: None }).await?;
+        self.node(name).await
+    }
+
+    async fn set_rack(&self, name: &str, request: SetNodeRack) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.state().await, name)?.id;
+        self.propose(Command::SetRack { node, rack: request.rack }).await?;
+        self.node(name).await
     }
 
     async fn balance(&self, request: BalanceVmsRequest) -> Result<LoadBalancePlanView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
-        let steps = VmScheduler::new(&state, down_nodes(health.as_ref())).balance(BALANCE_MAX);
+        let seen = self.observations(&health);
+        let load = self.measure_cpu(&state, &seen).await;
+        let steps: Vec<BalanceStep> =
+            Balancer::new(&state, &seen, &load, BalanceMode::Requested).take(BALANCE_MAX).collect();
         let (named, mut begin) = (|node| state.name_of(node).unwrap_or_default().to_owned(), request.begin as usize);
         let mut moves = Vec::new();
         for (at, step) in steps.into_iter().enumerate() {
@@ -255,9 +288,17 @@ impl Hosts for DaemonApiService {
             };
             // The next migration may replace one that failed to start.
             begin += usize::from(why_not.is_some());
-            moves.push(PlannedBalanceMigration { vm, from, to, operation, why_not });
+            moves.push(PlannedBalanceMigration { vm, from, to, operation, why: step.why, why_not });
         }
-        Ok(LoadBalancePlanView { moves })
+        let mut operation = None;
+        if request.finish
+            && !moves.is_empty()
+            && state.level >= HEALING_SINCE
+            && let (_, ApplyOutcome::Accepted(op)) = self.propose(Command::BeginBalance {}).await?
+        {
+            operation = Some(op.to_string());
+        }
+        Ok(LoadBalancePlanView { moves, operation })
     }
 }
 

@@ -3,25 +3,27 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{BalanceVmsRequest, HealingView, LoadBalancePlanView, SetHaRestartMode};
+use pollux_api::{BalanceVmsRequest, HealingView, LoadBalancePlanView, OperationResult, SetHaRestartMode};
 
 use crate::{
     CliContext,
     exit::CliError,
-    output::{format_time, note, show, table},
+    operation_progress::{follow, report_result, short},
+    output::{OutputFormat, format_time, note, show, table},
 };
 
 pub(crate) const PAUSE_HELP: &str = "Example:
   pollux cluster pause-healing 30m   # before work on the network
 
-Until then no VM of an unresponsive host is started on another node. VMs in lockstep still fail over to their secondary. The pause ends automatically.";
+Until then no VM of an unresponsive host is started on another node, and no rebuild or automatic migration begins. VMs in lockstep still
+fail over to their secondary. The pause ends automatically.";
 
 pub(crate) const RESUME_HELP: &str =
-    "If more than a third of the nodes are unresponsive at once, the cluster assumes a network failure, not dead hosts, and restarts
-no VMs on other nodes. If those hosts are really off:
+    "If more than a third of the nodes stop responding together, the cluster assumes a network failure, not dead hosts, and
+suspends healing. If those hosts are really off:
   pollux cluster resume-healing --despite-storm 30m";
 
-/// Number of migrations that one run starts.
+/// Number of migrations that the request itself starts. The leader starts the others.
 const MIGRATIONS_PER_RUN: u32 = 2;
 
 /// Arguments of `cluster pause-healing`.
@@ -46,6 +48,9 @@ pub(crate) struct BalanceArgs {
     /// Only list the planned migrations.
     #[arg(long)]
     dry_run: bool,
+    /// Wait until the hosts are balanced.
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
 }
 
 pub(crate) async fn pause(context: &CliContext, verb: &PauseHealingArgs) -> Result<(), CliError> {
@@ -73,22 +78,37 @@ fn healing_text(view: &HealingView) -> String {
 
 pub(crate) async fn balance(context: &CliContext, verb: &BalanceArgs) -> Result<(), CliError> {
     let begin = if verb.dry_run { 0 } else { MIGRATIONS_PER_RUN };
-    let view = context.client.balance(&BalanceVmsRequest { begin }).await?;
-    if !verb.dry_run && view.moves.len() > MIGRATIONS_PER_RUN as usize {
-        note("run this again when these migrations have finished: `pollux op list`");
-    }
-    show(context.format, &view, |view: &LoadBalancePlanView| {
-        if view.moves.is_empty() {
-            return "the nodes are balanced: nothing to migrate\n".to_owned();
+    let view = context.client.balance(&BalanceVmsRequest { begin, finish: !verb.dry_run }).await?;
+    show(context.format, &view, plan_text)?;
+    match &view.operation {
+        Some(id) if verb.wait => {
+            let end = follow(&context.client, context.client.operation(id).await?).await?;
+            if context.format == OutputFormat::Table || end.result != Some(OperationResult::Succeeded) {
+                report_result(OutputFormat::Table, &end)?;
+            }
         }
-        let rows = view.moves.iter().map(|it| {
-            let what = match (&it.operation, &it.why_not) {
-                (Some(id), _) => format!("operation {id}"),
-                (None, Some(why)) => format!("refused: {why}"),
-                (None, None) => "not started".to_owned(),
-            };
-            [it.vm.clone(), it.from.clone(), it.to.clone(), what]
-        });
-        format!("{}\n", table(["VM", "FROM", "TO", "MOVE"], &[], rows))
-    })
+        Some(id) => {
+            note(&format!("the cluster continues until the hosts are balanced: `pollux op watch {}`", short(id)))
+        }
+        None if !verb.dry_run && view.moves.len() > MIGRATIONS_PER_RUN as usize => {
+            note("run this again when these migrations have finished: `pollux op list`");
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+fn plan_text(view: &LoadBalancePlanView) -> String {
+    if view.moves.is_empty() {
+        return "the nodes are balanced: nothing to migrate\n".to_owned();
+    }
+    let rows = view.moves.iter().map(|it| {
+        let what = match (&it.operation, &it.why_not) {
+            (Some(id), _) => format!("operation {}", short(id)),
+            (None, Some(why)) => format!("refused: {why}"),
+            (None, None) => "not started".to_owned(),
+        };
+        [it.vm.clone(), it.from.clone(), it.to.clone(), what, it.why.clone()]
+    });
+    table(["VM", "FROM", "TO", "MIGRATION", "WHY"], &[], rows)
 }

@@ -18,6 +18,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux node drain n2 --dry-run                # where each VM would go
   pollux node drain n2 --reason \"a new kernel\"  # waits until it is empty
   pollux node drain n2 --without db             # except for db, which may stay
+  pollux node drain n2 --replicas               # before `pollux node remove n2`
   pollux node undrain n2                        # it takes VMs again
 
 Running VMs migrate live, two at a time, along with volumes that have no in-sync replica on the target. The node stays drained, even
@@ -41,6 +42,9 @@ pub(crate) struct DrainArgs {
     /// A VM that may stay; repeatable.
     #[arg(long, value_name = "VM", conflicts_with = "dry_run")]
     without: Vec<String>,
+    /// Also migrate the replicas in its pools to other nodes.
+    #[arg(long, conflicts_with_all = ["dry_run", "without"])]
+    replicas: bool,
     /// Do not wait until it is empty.
     #[arg(long)]
     detach: bool,
@@ -63,10 +67,11 @@ pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), Cli
         return Err(ApiError::new(ErrorCode::MigrationBlocked, what).node(&verb.name).todo(todo).into());
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));
-    let request = DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone() };
+    let request =
+        DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone(), replicas: verb.replicas };
     // For interactive use: why the wait may be long, and why powering off afterwards may be unsafe.
     let is_watched = !verb.detach && context.format == OutputFormat::Table;
-    let plan = if is_watched { client.drain_plan(name).await.ok() } else { None };
+    let plan = if is_watched && !verb.replicas { client.drain_plan(name).await.ok() } else { None };
     let paired = if is_watched { Some(LockstepVmsBeforeCommand::capture(context).await) } else { None };
     let node = suggest::or_similar_node(client, name, client.drain_node(name, &request).await).await?;
     let Some(drain) = node.drain.as_ref().filter(|_| !verb.detach) else {

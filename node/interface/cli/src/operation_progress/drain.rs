@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_api::OperationView;
+use pollux_api::{HealingTaskState, OperationView};
 use pollux_http::client::ApiClient;
 use tokio::time::{Instant, sleep};
 
@@ -18,14 +18,19 @@ pub(super) async fn wait_for_end(client: &ApiClient, first: OperationView) -> Re
     let (mut operation, name) = (first.clone(), first.vm);
     let (mut left, mut since, mut reported) = (Vec::new(), Instant::now(), false);
     while operation.result.is_none() {
-        if left != operation.left {
-            note(&format!("still on {name}: {}", operation.left.join(", ")));
-            (left, since, reported) = (operation.left.clone(), Instant::now(), false);
+        let volumes = operation.volumes_left.iter().map(|volume| format!("volume {volume}"));
+        let now: Vec<String> = operation.left.iter().cloned().chain(volumes).collect();
+        if left != now {
+            note(&format!("still on {name}: {}", now.join(", ")));
+            (left, since, reported) = (now, Instant::now(), false);
         } else if since.elapsed() >= STALL_THRESHOLD && !reported {
             reported = true;
             let plan = client.drain_plan(&name).await?;
             let blocked = plan.steps.iter().filter_map(|step| Some((&step.vm, step.why_not.as_ref()?)));
             blocked.for_each(|(vm, why)| note(&format!("VM {vm} cannot leave yet: {why}")));
+            for task in client.cluster().await?.healing.iter().filter(|it| it.state == HealingTaskState::Blocked) {
+                note(&format!("cannot {} yet: {}", task.what, task.why));
+            }
         }
         sleep(POLL_INTERVAL).await;
         operation = client.operation(&operation.id).await?;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{AddReplica, ApiError, ErrorCode, VolumeView};
+use pollux_api::{AddReplica, ApiError, ErrorCode, PoolView, VolumeView};
 use pollux_http::client::ApiClient;
 
-use crate::{exit::CliError, output::note, pool_selection::most_free_pool};
+use crate::{exit::CliError, output::note};
 
 /// Adds a replica on another node to each single-node volume of a VM.
 pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliError> {
@@ -14,10 +14,20 @@ pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliE
     let mut plan = Vec::new();
     for volume in volumes.iter().filter(|volume| volume.vm.as_deref() == Some(vm)) {
         if let Some(nodes) = single_node(volume) {
-            let pool = most_free_pool(&mut pools, &nodes, volume.size_bytes).ok_or_else(|| no_space_error(volume))?;
-            // Account for this replica when placing the next.
-            pool.free_bytes = pool.free_bytes.map(|free| free - volume.size_bytes);
-            plan.push((volume.name.clone(), pool.place.clone()));
+            let taken: Vec<&PoolView> = pools.iter().filter(|pool| nodes.contains(&pool.node)).collect();
+            let fitting = || pools.iter().filter(|pool| pool.free_bytes >= Some(volume.size_bytes));
+            // The VM can only restart on a node that has all of its volumes.
+            let same =
+                PoolView::best_beside(fitting().filter(|pool| plan.iter().any(|(_, it)| *it == pool.place)), &taken);
+            let place = same
+                .or_else(|| PoolView::best_beside(fitting(), &taken))
+                .ok_or_else(|| no_space_error(volume))?
+                .place
+                .clone();
+            for pool in pools.iter_mut().filter(|pool| pool.place == place) {
+                pool.free_bytes = pool.free_bytes.map(|free| free - volume.size_bytes);
+            }
+            plan.push((volume.name.clone(), place));
         }
     }
     for (name, pool) in plan {

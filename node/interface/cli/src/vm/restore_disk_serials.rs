@@ -17,25 +17,25 @@ fn assign_serials<'a>(file: &'a VmSpecFile, volumes: &'a [String]) -> impl Itera
 
 /// Creates the VM. If that fails, its volumes get their serial numbers back.
 pub(super) async fn create(client: &ApiClient, file: &VmSpecFile, request: &CreateVm) -> Result<VmView, ApiError> {
+    let request_for = |serial: &str| SetVolume { serial: Some(serial.into()), replicas: None };
     let mut changed = Vec::new();
     let created = async {
         for (name, serial) in assign_serials(file, &request.volumes) {
             let volume = client.volume(name).await?;
             // The daemon refuses a volume of another VM.
             if volume.vm.is_none() && crate::volume::serial(&volume) != *serial {
-                client.set_volume(name, &SetVolume { serial: serial.clone() }).await?;
-                changed.push((name, SetVolume { serial: volume.serial }));
+                client.set_volume(name, &request_for(serial)).await?;
+                changed.push((name, volume.serial));
             }
         }
         client.create_vm(request).await
     }
     .await;
     if created.is_err() {
-        for (name, before) in changed {
+        for (name, serial) in changed {
             // Some errors come after the VM was created.
             let is_attached = client.volume(name).await.is_ok_and(|volume| volume.vm.is_some());
-            if !is_attached && client.set_volume(name, &before).await.is_err() {
-                let serial = before.serial;
+            if !is_attached && client.set_volume(name, &request_for(&serial)).await.is_err() {
                 note(&format!("warning: volume {name} keeps the serial number from the file, instead of {serial}"));
             }
         }

@@ -36,6 +36,7 @@ fn text(why: &PlacementExplanationView, now: u64) -> String {
     rows.extend(why.held.clone().map(|held| ("not migratable", held)));
     let mut text = list(rows) + "\n";
     text.push_str(&table(["NODE", "HERE", "FITS", "WHY NOT"], &[], why.nodes.iter().flat_map(node_rows)));
+    text.push_str(&crate::healing_table::healing_text(&why.healing));
     for trouble in &why.troubles {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", trouble.what, trouble.todo));
     }
@@ -68,7 +69,8 @@ fn migration_text(operation: &OperationView, now: u64) -> String {
         }
         None => "is in progress".to_owned(),
     };
-    format!("{} -> {} {result}{ended} (operation {})", operation.from, operation.to, short(&operation.id))
+    let trigger = operation.trigger.as_ref().map(|why| format!("; automatic, because {why}")).unwrap_or_default();
+    format!("{} -> {} {result}{ended} (operation {}){trigger}", operation.from, operation.to, short(&operation.id))
 }
 
 #[cfg(test)]
@@ -106,6 +108,7 @@ mod tests {
                 place("n3", false, &[]),
             ],
             troubles: Vec::new(),
+            healing: Vec::new(),
             lately: vec![event(6, "VM web was created on n1"), event(7, "VM web starts on n1")],
         };
         insta::assert_snapshot!(text(&why, NOW));

@@ -223,13 +223,12 @@ impl VolumeJobProgressView for ImportExportJobView {
         is_same.then_some(now).ok_or_else(lost)
     }
 
-    /// A daemon restart aborts and forgets the transfer.
     fn lost_error(&self, error: ApiError) -> CliError {
         let (of, see) = match &self.vm {
             Some(vm) => (format!("the creation of VM {vm}"), "`pollux vm list`".to_owned()),
             None => (format!("the work on volume {}", self.volume), format!("`pollux volume show {}`", self.volume)),
         };
         CliError::wrap(CliExit::Unknown, format!("can no longer follow {of}"), error)
-            .todo(format!("a restart of the daemon ends this work; see {see}"))
+            .todo(format!("the work starts over when the daemon is back; see {see} and `pollux events`"))
     }
 }

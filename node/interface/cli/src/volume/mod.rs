@@ -39,7 +39,7 @@ const EXAMPLES: &str = "Examples:
   pollux vm create web --volume root --volume data --nic br0
 
 Each named pool gets one replica. Volumes are sparse: they take space as the guest writes. `pollux pool list` shows the free space, and
-the space that all volumes would need when full (PROMISED).";
+the space that all volumes would need when full (PROVISIONED).";
 
 const GROW_HELP: &str = "The guest sees the new size immediately, even while it runs. It has to enlarge its partition and \
     file system itself: `growpart /dev/vda 1`, then `resize2fs /dev/vda1` (ext4) or `xfs_growfs /` (XFS).";
@@ -78,13 +78,17 @@ pub(crate) enum VolumeSubcommand {
         /// New name.
         new: String,
     },
-    /// Set the serial number of a volume. No VM may be running with it.
+    /// Set the number of replicas of a volume, or its serial number.
     Set {
         /// Name of the volume.
         name: String,
         /// Serial number in the guest, as in /dev/disk/by-id/virtio-SERIAL: 1 to 20 letters, digits, `-`, `_` and `.`.
-        #[arg(long, value_name = "SERIAL")]
-        serial: String,
+        /// No VM may be running with the volume.
+        #[arg(long, value_name = "SERIAL", required_unless_present = "replicas")]
+        serial: Option<String>,
+        /// Number of replicas, 1 to 3. The cluster chooses pools for new ones; `volume replica remove` deletes one.
+        #[arg(long, value_name = "N")]
+        replicas: Option<u32>,
     },
     /// Enlarge a volume. Its VM may be running.
     #[command(after_help = GROW_HELP)]
@@ -208,10 +212,18 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
             let volume = suggest::or_similar_volume(client, &name, renamed).await?;
             print(&volume, format!("volume {name} is renamed to {}\n", volume.name))
         }
-        VolumeSubcommand::Set { name, serial } => {
-            let set = client.set_volume(&name, &SetVolume { serial }).await;
+        VolumeSubcommand::Set { name, serial, replicas } => {
+            let set = client.set_volume(&name, &SetVolume { serial, replicas }).await;
             let volume = suggest::or_similar_volume(client, &name, set).await?;
-            print(&volume, format!("volume {name} has the serial number {}\n", volume.serial))
+            let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
+            print(
+                &volume,
+                format!(
+                    "volume {name} has the serial number {}, and replicas in {}\n",
+                    volume.serial,
+                    places.join(", ")
+                ),
+            )
         }
         VolumeSubcommand::Delete { name, yes } => delete(context, &name, yes).await,
         VolumeSubcommand::Attach(AttachVolumeArgs { name, vm, boot, dry_run: true }) => {

@@ -113,7 +113,7 @@ fn result_text(end: &VerificationView) -> String {
         Some(VerificationResult::Incomplete | VerificationResult::Unknown) | None => "were partly compared",
     };
     let rows = end.replicas.iter().map(|it| row(end, it));
-    let replicas = table(["REPLICA", "COMPARED", "DIFFERS", "REPAIRED", "AUTHORITY", "FIRST PLACES"], &[1, 2, 3], rows);
+    let replicas = table(["REPLICA", "COMPARED", "DIFFERS", "REPAIRED", "AUTHORITY", "FIRST RANGES"], &[1, 2, 3], rows);
     format!("volume {}: {compared} replicas of {} {how}\n\n{replicas}", end.volume, bytes(end.total_bytes))
 }
 
@@ -201,7 +201,7 @@ mod tests {
         insta::assert_snapshot!(result_text(&view), @r"
         volume data: 2 replicas of 10.0 GiB differ
 
-        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
+        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST RANGES
         n1:fast     10.0 GiB        -         -  yes        -
         n2:fast     10.0 GiB  320 KiB         -  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -
@@ -222,7 +222,7 @@ mod tests {
         insta::assert_snapshot!(result_text(&view), @r"
         volume data: 2 replicas of 10.0 GiB are equal after a repair
 
-        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
+        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST RANGES
         n1:fast     10.0 GiB        -         -  yes        -
         n2:fast     10.0 GiB        -   320 KiB  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -

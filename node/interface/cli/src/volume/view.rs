@@ -21,6 +21,15 @@ fn in_sync(volume: &VolumeView) -> usize {
     volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Insync).count()
 }
 
+/// Daemons up to 0.4.0 do not report it.
+fn wanted_replicas(volume: &VolumeView) -> u64 {
+    if volume.wanted_replicas == 0 {
+        volume.replicas.len() as u64
+    } else {
+        volume.wanted_replicas.max(in_sync(volume) as u64)
+    }
+}
+
 /// The VM that uses the volume, and its purpose unless it is a disk.
 fn attached_vm(volume: &VolumeView) -> String {
     let vm = volume.vm.as_deref().unwrap_or_default();
@@ -42,7 +51,7 @@ pub(super) fn volume_table(volumes: &[VolumeView]) -> String {
             bytes(volume.size_bytes),
             attached_vm(volume),
             volume.writer.as_ref().map(|writer| writer.node.clone()).unwrap_or_default(),
-            format!("{} of {}", in_sync(volume), volume.replicas.len()),
+            format!("{} of {}", in_sync(volume), wanted_replicas(volume)),
             places.join(" "),
             volume.moving.as_ref().map(|moving| moving.phase.clone()).unwrap_or_default(),
         ]

@@ -147,7 +147,7 @@ impl VolumeBenchWorkspace {
             TeardownWatchdog::spawn(SWEEP, &[program.as_ref(), self.lab.as_str().as_ref(), self.path.as_ref()])?;
         *self.sweeper.lock() = Some(sweeper);
         let daemon = LabDaemonProgram::Command(vec!["sleep".into(), "infinity".into()]);
-        let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, daemon, dir: None })?;
+        let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, links: 1, daemon, dir: None })?;
         let authority = ClusterCa::create(ClusterId([7; 16]))?;
         for node in 1..=NODES {
             let name = format!("n{node}");

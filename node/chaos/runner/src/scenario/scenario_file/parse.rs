@@ -12,11 +12,11 @@ use super::{
     CanaryAddress, CanaryVmSpec, FaultTarget, ProbeAddress, ProbeUrl, ScenarioFaultEntry, ScenarioFile,
     ScenarioWatchedVm,
     canary::{bridge, protection},
-    is_valid_target, lasts,
+    is_valid_target,
     target::name,
     value_error::{ScenarioValueError, kinds},
 };
-use crate::{judge::record::OutageLimits, output::formatting::whole_ms};
+use crate::{judge::record::OutageLimits, output::formatting::whole_ms, scenario::site_fault::SiteFault};
 
 /// Longest file, in bytes.
 const BYTES_MAX: usize = 1 << 20;
@@ -61,24 +61,26 @@ impl FromStr for ScenarioFile {
         if let Some(first) = watches.get(WATCHES_MAX) {
             return Err(first.error(first.at, format!("there are more than {WATCHES_MAX} watches"), "remove some"));
         }
+        let faults: Vec<_> = file.sections("fault", "a fault")?.iter().map(entry).collect::<Result<_, _>>()?;
+        let has_uplink = faults.iter().any(|it| it.site == Some(SiteFault::Uplink));
+        let default = if has_uplink { OutageLimits::with_uplink_faults() } else { OutageLimits::default() };
         Ok(Self {
             seed: file.number("seed")?,
-            within: file.section("within", "`within`")?.map(|it| limits(&it)).transpose()?.unwrap_or_default(),
+            within: file.section("within", "`within`")?.map(|it| limits(&it, default)).transpose()?.unwrap_or(default),
             reference: file.section("reference", "`reference`")?.map(|it| reference(&it)).transpose()?,
             watches: watches.iter().map(watch).collect::<Result<_, _>>()?,
             canaries: canaries(&file.sections("canary", "a canary")?)?,
-            faults: file.sections("fault", "a fault")?.iter().map(entry).collect::<Result<_, _>>()?,
+            faults,
         })
     }
 }
 
-fn limits(section: &ScenarioFileTable<'_, '_>) -> Result<OutageLimits, ScenarioParseError> {
+fn limits(section: &ScenarioFileTable<'_, '_>, default: OutageLimits) -> Result<OutageLimits, ScenarioParseError> {
     section.allow_keys(&["lockstep", "restart", "again"])?;
     let limit = |key, default_ms| {
         let time = section.parse_value(key, |text| time(text, TIME_MIN, LIMIT_MAX))?;
         Ok::<u64, ScenarioParseError>(time.map_or(default_ms, whole_ms))
     };
-    let default = OutageLimits::default();
     Ok(OutageLimits {
         lockstep_ms: limit("lockstep", default.lockstep_ms)?,
         restart_ms: limit("restart", default.restart_ms)?,
@@ -149,21 +151,21 @@ fn address(section: &ScenarioFileTable<'_, '_>) -> Result<ProbeAddress, Scenario
 
 fn entry(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioFaultEntry, ScenarioParseError> {
     section.allow_keys(&["do", "on", "for", "after", "with-vms", "of", "while"])?;
-    let fault = section.parse_value("do", kind)?.ok_or_else(|| section.missing_key("do", &kinds()))?;
-    let word = fault.name();
+    let bare = section.parse_value("do", kind)?.ok_or_else(|| section.missing_key("do", &kinds()))?;
+    let (fault, word) = (bare.fault, bare.name());
     let on = section.parse_value("on", |text| {
         let mut target: FaultTarget = text.parse()?;
         if let (FaultKind::KillVm, FaultTarget::Node(vm)) = (fault, &target) {
             // A bare VM name means its primary.
             target = FaultTarget::Owner(vm.clone());
         }
-        if is_valid_target(fault, &target) { Ok(target) } else { Err(ScenarioValueError::TargetMismatch(fault)) }
+        if is_valid_target(fault, &target) { Ok(target) } else { Err(ScenarioValueError::TargetMismatch(word, fault)) }
     })?;
     if on.is_none() && fault == FaultKind::KillVm {
         return Err(section.missing_key("on", "the name of the VM"));
     }
     let duration = section.parse_value("for", |text| {
-        if lasts(fault) { time(text, FAULT_MIN, FAULT_MAX) } else { Err(ScenarioValueError::UnexpectedDuration(fault)) }
+        if bare.lasts() { time(text, FAULT_MIN, FAULT_MAX) } else { Err(ScenarioValueError::UnexpectedDuration(word)) }
     })?;
     let with_vms = section.flag("with-vms")?;
     if with_vms && fault != FaultKind::Pause {
@@ -171,12 +173,13 @@ fn entry(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioFaultEntry, Scen
         return Err(section.error(section.offset("with-vms"), what, "remove it; only `pause` supports it"));
     }
     let of_log = section.parse_value("of", |text| match text.to_ascii_lowercase().as_str() {
-        _ if !fault.is_storage_fault() => Err(ScenarioValueError::UnexpectedStorage(fault)),
+        _ if !fault.is_storage_fault() => Err(ScenarioValueError::UnexpectedStorage(word)),
         word @ ("log" | "pools") => Ok(word == "log"),
         _ => Err(ScenarioValueError::Storage),
     })?;
     Ok(ScenarioFaultEntry {
         fault,
+        site: bare.site,
         on,
         duration,
         after: section.parse_value("after", |text| time(text, Duration::ZERO, FAULT_MAX))?,
@@ -189,8 +192,10 @@ fn entry(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioFaultEntry, Scen
     })
 }
 
-fn kind(text: &str) -> Result<FaultKind, ScenarioValueError> {
-    FaultKind::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text)).ok_or(ScenarioValueError::Kind)
+fn kind(text: &str) -> Result<ScenarioFaultEntry, ScenarioValueError> {
+    let mut all =
+        FaultKind::ALL.map(ScenarioFaultEntry::new).into_iter().chain(SiteFault::ALL.map(ScenarioFaultEntry::at_site));
+    all.find(|kind| kind.name().eq_ignore_ascii_case(text)).ok_or(ScenarioValueError::Kind)
 }
 
 fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, ScenarioValueError> {

@@ -5,8 +5,10 @@ use std::time::Duration;
 use pollux_state::chaos::FaultKind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::{FaultTarget, ScenarioFaultEntry, lasts};
-use crate::{judge::record::WatchedVmRecord, lab::guest_definitions::LabGuestProtection};
+use super::{FaultTarget, ScenarioFaultEntry};
+use crate::{
+    judge::record::WatchedVmRecord, lab::guest_definitions::LabGuestProtection, scenario::site_fault::SiteFault,
+};
 
 /// The default kinds: those that can take a VM's host away.
 const KINDS: [FaultKind; 3] = [FaultKind::Kill, FaultKind::Pause, FaultKind::Cut];
@@ -20,9 +22,9 @@ const AFTER_MS_MAX: u64 = 6_000;
 pub struct FaultRandomizer {
     random: StdRng,
     /// The kinds that are chosen, each as often as it is here.
-    kinds: Vec<FaultKind>,
+    kinds: Vec<ScenarioFaultEntry>,
     /// Those of them whose turn has not come yet: all are used up before any is dealt again.
-    left: Vec<FaultKind>,
+    left: Vec<ScenarioFaultEntry>,
     nodes: Vec<String>,
     vms: Vec<WatchedVmRecord>,
 }
@@ -32,13 +34,27 @@ impl FaultRandomizer {
     #[must_use]
     pub fn new(seed: u64, nodes: &[String], vms: &[WatchedVmRecord]) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        Self { random, kinds: KINDS.to_vec(), left: Vec::new(), nodes: nodes.to_vec(), vms: vms.to_vec() }
+        Self {
+            random,
+            kinds: KINDS.map(ScenarioFaultEntry::new).into(),
+            left: Vec::new(),
+            nodes: nodes.to_vec(),
+            vms: vms.to_vec(),
+        }
     }
 
     /// Enables every fault kind except `reset`, for a disposable cluster.
     #[must_use]
     pub fn with_all_kinds(mut self) -> Self {
-        self.kinds.extend(FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset));
+        self.kinds
+            .extend(FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(ScenarioFaultEntry::new));
+        self
+    }
+
+    /// Enables the hardware failures.
+    #[must_use]
+    pub fn with_site_faults(mut self) -> Self {
+        self.kinds.extend(SiteFault::ALL.map(ScenarioFaultEntry::at_site));
         self
     }
 
@@ -47,16 +63,17 @@ impl FaultRandomizer {
         if self.left.is_empty() {
             self.left.clone_from(&self.kinds);
         }
-        let fault = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
+        let bare = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
+        let fault = bare.fault;
         let with_vms = fault == FaultKind::Pause && self.random.gen_bool(0.5);
         let of_log = fault.is_storage_fault() && self.random.gen_ratio(1, 3);
-        self.complete(&ScenarioFaultEntry { with_vms, of_log, ..ScenarioFaultEntry::new(fault) })
+        self.complete(&ScenarioFaultEntry { with_vms, of_log, ..bare })
     }
 
     /// Fills in the omitted fields of an entry. Specified fields consume no randomness.
     pub fn complete(&mut self, entry: &ScenarioFaultEntry) -> ScenarioFaultEntry {
         let on = entry.on.clone().unwrap_or_else(|| self.target(entry.fault));
-        let duration = entry.duration.or_else(|| lasts(entry.fault).then(|| self.seconds()));
+        let duration = entry.duration.or_else(|| entry.lasts().then(|| self.seconds()));
         let after = entry.after.unwrap_or_else(|| Duration::from_millis(self.random.gen_range(0..AFTER_MS_MAX)));
         ScenarioFaultEntry { on: Some(on), duration, after: Some(after), ..entry.clone() }
     }

@@ -157,13 +157,17 @@ fn target(random: &mut StdRng, fault: FaultKind) -> FaultTarget {
 
 fn random_file(random: &mut StdRng) -> ScenarioFile {
     let entry = |random: &mut StdRng| {
-        let fault = choose(random, &FaultKind::ALL);
+        let site = choose(random, &SiteFault::ALL);
+        let site = random.gen_ratio(1, 4).then_some(site);
+        let bare = site.map_or(ScenarioFaultEntry::new(choose(random, &FaultKind::ALL)), ScenarioFaultEntry::at_site);
+        let fault = bare.fault;
         let on = target(random, fault);
         let words = choose(random, &["vm migrate web --to n2", "vm set web --append 'a \"b\" \\ c'", "ä # no comment"]);
         ScenarioFaultEntry {
             fault,
+            site,
             on: if fault == FaultKind::KillVm { Some(on) } else { maybe(random, on) },
-            duration: Some(time(random)).filter(|_| lasts(fault)),
+            duration: Some(time(random)).filter(|_| bare.lasts()),
             after: Some(time(random)),
             with_vms: fault == FaultKind::Pause && random.gen_bool(0.5),
             of_log: fault.is_storage_fault() && random.gen_bool(0.5),

@@ -5,6 +5,8 @@ use std::{net::Ipv4Addr, time::Duration};
 use humantime::format_duration;
 use pollux_state::chaos::FaultKind;
 
+use crate::scenario::site_fault::SiteFault;
+
 /// An invalid value. The message says what to write instead.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
@@ -31,22 +33,22 @@ pub enum ScenarioValueError {
         "use leader, a node such as n2, label:LABEL, owner:VM, second:VM, or for cut also n1:n2 (both ways) or n1>n2 (one way)"
     )]
     Target,
-    #[error("`{}` takes {}", .0.name(), victims(*.0))]
-    TargetMismatch(FaultKind),
+    #[error("`{}` takes {}", .0, victims(*.1))]
+    TargetMismatch(&'static str, FaultKind),
     #[error("use a duration such as 12s or 2m, from {} to {}", format_duration(*.min), format_duration(*.max))]
     Time { min: Duration, max: Duration },
-    #[error("remove it: `{}` has no duration", .0.name())]
-    UnexpectedDuration(FaultKind),
+    #[error("remove it: `{0}` has no duration")]
+    UnexpectedDuration(&'static str),
     #[error("use pools or log")]
     Storage,
-    #[error("remove it: `{}` is not a storage fault", .0.name())]
-    UnexpectedStorage(FaultKind),
+    #[error("remove it: `{0}` is not a storage fault")]
+    UnexpectedStorage(&'static str),
     #[error("give the arguments of `pollux`, such as: vm migrate web --to n2")]
     Command,
 }
 
 pub(super) fn kinds() -> String {
-    FaultKind::ALL.map(FaultKind::name).join(", ")
+    [&FaultKind::ALL.map(FaultKind::name)[..], &SiteFault::ALL.map(SiteFault::name)].concat().join(", ")
 }
 
 fn victims(fault: FaultKind) -> &'static str {

@@ -35,7 +35,7 @@ impl fmt::Display for ScenarioFile {
         }
         for entry in &self.faults {
             writeln!(f, "\n[[fault]]")?;
-            key(f, "do", Some(entry.fault.name()))?;
+            key(f, "do", Some(entry.name()))?;
             key(f, "on", entry.on.as_ref())?;
             key(f, "for", entry.duration.map(format_duration))?;
             key(f, "after", entry.after.map(format_duration))?;

@@ -6,8 +6,8 @@
 
 use std::{fs::File, path::Path, sync::Arc};
 
-use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, ImportExportJobView, TransferKind};
-use pollux_http::{ApiBackend as _, caller::with_caller};
+use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, ImportExportJobView};
+use pollux_http::ApiBackend as _;
 use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
     ClusterState,
@@ -16,7 +16,7 @@ use pollux_state::{
 };
 use tokio::sync::watch;
 
-use super::{COPYING, absolute, blocking, export_file::ExportFile, finish_transfer, with_progress};
+use super::{COPYING, absolute, blocking, durable_job::PendingJob, export_file::ExportFile, with_progress};
 use crate::{
     api_helpers::{DaemonApiService, hold_error, reject_on_witness},
     daemon_context::DaemonContext,
@@ -25,10 +25,11 @@ use crate::{
 };
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn export(
+    pub(super) async fn export(
         &self,
         name: &str,
         request: ExportVolume,
+        job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         reject_on_witness(&self.0, "read a volume")?;
         // Reading a volume requires a hold, which needs a quorum.
@@ -47,14 +48,8 @@ impl DaemonApiService {
             return Err(ApiError::invalid("changes since a snapshot are written as qcow2 only")
                 .todo("choose a name that ends in .qcow2"));
         }
-        let reporter = self.0.transfers.begin(TransferKind::Export, name, &path, volume.size, self.0.wall.now())?;
-        let view = reporter.borrow().clone();
         let export = ExportJob { volume: volume.id, size: volume.size, since, path, kind };
-        let daemon = Arc::clone(&self.0);
-        self.worker()?.spawn_task(with_caller(async move {
-            finish_transfer(&reporter, Box::pin(run_export(&daemon, &export, &reporter)).await)
-        }));
-        Ok(view)
+        self.launch(job, volume.size, |api, reporter| async move { run_export(&api.0, &export, &reporter).await }).await
     }
 }
 

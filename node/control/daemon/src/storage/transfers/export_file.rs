@@ -40,10 +40,9 @@ impl ExportFile {
     }
 
     fn with_partial_name(path: &Path) -> io::Result<Self> {
-        let mut partial = path.as_os_str().to_owned();
-        partial.push(".partial");
+        let partial = partial_name(path);
         let file = File::options().read(true).write(true).create_new(true).mode(MODE).open(&partial)?;
-        Ok(Self { file: Arc::new(file), path: path.to_owned(), partial: Some(partial.into()) })
+        Ok(Self { file: Arc::new(file), path: path.to_owned(), partial: Some(partial) })
     }
 
     pub(super) fn file(&self) -> Arc<File> {
@@ -78,6 +77,15 @@ impl Drop for ExportFile {
             tracing::warn!(%error, path = %partial.display(), "the file of a failed export could not be removed");
         }
     }
+}
+
+fn partial_name(path: &Path) -> PathBuf {
+    path.with_added_extension("partial")
+}
+
+/// Deletes what an interrupted export to `path` has left. A file that remains is reported by the next export.
+pub(super) fn remove_partial(path: &Path) {
+    let _ = fs::remove_file(partial_name(path));
 }
 
 fn directory(path: &Path) -> &Path {

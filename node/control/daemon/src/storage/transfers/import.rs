@@ -5,10 +5,10 @@
 //!     -> apply the increments -> compare with their digest -> release it
 //! ```
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
-use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportExportJobView, ImportVolume, PoolState, TransferKind};
-use pollux_http::{Storage as _, caller::with_caller};
+use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportExportJobView, ImportVolume, PoolState};
+use pollux_http::Storage as _;
 use pollux_image::{
     DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
 };
@@ -22,8 +22,8 @@ use pollux_state::{
 use tokio::sync::watch;
 
 use super::{
-    APPLYING, COPYING, absolute, blocking, convert_error, finish_transfer, vm_creation_journal::VmCreationJournal,
-    with_progress,
+    APPLYING, COPYING, absolute, blocking, convert_error, durable_job::PendingJob,
+    vm_creation_journal::VmCreationJournal, with_progress,
 };
 use crate::{
     api_helpers::{DaemonApiService, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
@@ -65,20 +65,19 @@ impl PreparedImport {
 }
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn import(
+    pub(super) async fn import(
         &self,
         name: &str,
         request: ImportVolume,
+        job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         let prepared = self.prepare_import(&*self.state().await, name, &request).await?;
-        let now = self.0.wall.now();
-        let reporter = self.0.transfers.begin(TransferKind::Import, name, &request.path, prepared.file_bytes(), now)?;
-        let view = reporter.borrow().clone();
-        let api = Self(Arc::clone(&self.0));
-        self.worker()?.spawn_task(with_caller(async move {
-            finish_transfer(&reporter, api.run_import(prepared, None, &reporter).await)
-        }));
-        Ok(view)
+        self.launch(job, prepared.file_bytes(), |api, reporter| async move {
+            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &prepared.name);
+            let result = api.run_import(prepared, &mut journal, &reporter).await;
+            journal.close(&api.0, result).await
+        })
+        .await
     }
 
     /// Validates an image and the volume to be created for it.
@@ -106,11 +105,11 @@ impl DaemonApiService {
         Ok(PreparedImport { name: name.to_owned(), size, pools, pool_names, image, changes, paths })
     }
 
-    /// Creates and fills a volume, if the image is complete. Records it in `journal` first, if given.
+    /// Creates and fills a volume, if the image is complete. Records it in `journal` first.
     pub(super) async fn run_import(
         &self,
         prepared: PreparedImport,
-        journal: Option<&mut VmCreationJournal>,
+        journal: &mut VmCreationJournal,
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {
         let create = prepared.create();
@@ -133,14 +132,14 @@ impl DaemonApiService {
         filled
     }
 
-    /// Creates a volume, recording it in `journal` first, if given.
+    /// Creates a volume, recording it in `journal` first.
     pub(super) async fn new_volume(
         &self,
         create: Command,
-        journal: Option<&mut VmCreationJournal>,
+        journal: &mut VmCreationJournal,
     ) -> Result<VolumeId, ApiError> {
         let proposal = proposal(&self.0, self.0.minter().next_id(), create);
-        if let (Some(journal), Command::CreateVolume { name, .. }) = (journal, &proposal.command) {
+        if let Command::CreateVolume { name, .. } = &proposal.command {
             journal.add(name, proposal.at).await?;
         }
         let (outcome, index) = submit(&self.0, proposal, None).await?;

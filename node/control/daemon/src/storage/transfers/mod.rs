@@ -1,7 +1,9 @@
-//! Imports and exports. Each is a task of this daemon: it continues without a client, and ends with the daemon.
+//! Imports and exports. Each is a task of this daemon: it continues without a client, and the next daemon runs
+//! it again if this one exits first.
 //!
 //! A failure removes the volume of the import, or the file of the export. The creation of a VM from an image ([`vm`]) is an import, too.
 
+mod durable_job;
 mod export;
 mod export_file;
 mod import;
@@ -17,6 +19,7 @@ use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
+pub(super) use self::durable_job::TransferRequest;
 use crate::{
     api_helpers::{DaemonApiService, starting_error},
     jobs::TransferProgress,

@@ -1,4 +1,4 @@
-//! An on-disk journal of the volumes created for new VMs, so that the next daemon can clean up unfinished work.
+//! An on-disk journal of the volumes created for imports and new VMs, so that the next daemon can clean up unfinished work.
 //!
 //! A volume is recorded before it is proposed, with the proposal's timestamp; name and timestamp identify it uniquely.
 //! It may have been used since, so the next daemon deletes only volumes that no VM can have written to.
@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorKind};
 use pollux_state::{
     UnixMs,
     id::{Generation, OpId, VolumeId},
@@ -27,7 +27,7 @@ const EXTENSION: &str = "json";
 /// was an import.
 const IMPORTED: Generation = Generation(2);
 
-/// A VM that is being created.
+/// A VM that is being created, or a volume that is being imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct UnfinishedVmCreation {
     vm: String,
@@ -35,7 +35,7 @@ struct UnfinishedVmCreation {
     volumes: BTreeMap<String, UnixMs>,
 }
 
-/// The journal of one new VM.
+/// The journal of one new VM, or of one import.
 #[derive(Debug)]
 pub(crate) struct VmCreationJournal {
     path: PathBuf,
@@ -59,9 +59,17 @@ impl VmCreationJournal {
         })
     }
 
-    /// Deletes the created volumes, unless attached to a VM. `false`: some remain.
-    pub(super) async fn undo(&self, daemon: &DaemonContext) -> bool {
-        self.delete(daemon, |_| true).await
+    /// Ends the journal with the result of its job. A failure deletes the created volumes, unless attached to a VM.
+    pub(super) async fn close(self, daemon: &DaemonContext, result: Result<(), ApiError>) -> Result<(), ApiError> {
+        let is_done = match &result {
+            Ok(()) => true,
+            // After an unknown outcome a volume may still appear, so the next daemon checks again.
+            Err(error) => self.delete(daemon, |_| true).await && error.kind != ErrorKind::Unknown,
+        };
+        if is_done {
+            self.remove();
+        }
+        result
     }
 
     /// Deletes the unattached volumes that match `filter`. `false`: some remain.
@@ -73,7 +81,7 @@ impl VmCreationJournal {
     }
 
     /// Deletes the journal once nothing is left to do.
-    pub(super) fn remove(self) {
+    fn remove(self) {
         if let Err(error) = dir::ignore_not_found(pollux_qemu::in_place(|| fs::remove_file(&self.path))) {
             tracing::warn!(path = %self.path.display(), %error, "cannot delete a VM creation journal");
         }
@@ -123,10 +131,13 @@ pub(crate) async fn clean_up(daemon: &DaemonContext, journals: Vec<VmCreationJou
     for journal in journals {
         let vm = &journal.pending.vm;
         if journal.delete(daemon, is_untouched).await {
-            tracing::info!(vm, "the previous daemon exited while creating a VM; its unused volumes are deleted");
+            tracing::info!(name = vm, "the previous daemon exited during an import; its unused volumes are deleted");
             journal.remove();
         } else {
-            tracing::warn!(vm, "volumes remain from a VM that was never created; retrying at the next start");
+            tracing::warn!(
+                name = vm,
+                "volumes remain from an import that was never finished; retrying at the next start"
+            );
         }
     }
 }

@@ -5,22 +5,20 @@
 //! ```
 //!
 //! If a step fails, the volumes created so far are deleted. If the daemon exits, the next one deletes them, using a
-//! [`VmCreationJournal`].
-
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+//! [`VmCreationJournal`], and starts over.
 
 use pollux_api::{
-    ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm,
-    ImportVolume, NewVmImageSource, PoolState, PoolView, TransferKind,
+    ApiError, CreateVm, ErrorCode, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume,
+    NewVmImageSource, PoolView,
 };
-use pollux_http::{Storage as _, caller::with_caller};
+use pollux_http::Storage as _;
 use pollux_state::{
     ClusterState, Command,
     limits::{NAME_MAX, VOLUMES_MAX},
     validation::check_name,
 };
 
-use super::{finish_transfer, import::PreparedImport, vm_creation_journal::VmCreationJournal};
+use super::{durable_job::PendingJob, import::PreparedImport, vm_creation_journal::VmCreationJournal};
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     jobs::TransferProgress,
@@ -45,7 +43,7 @@ pub(super) struct NewVmVolumePlan {
 impl DaemonApiService {
     /// The pools for the volumes of a new VM whose user names none.
     pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
-        choose_pools(self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
+        choose_pools(&self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
     }
 
     /// The command that creates a stand-in for the boot disk in a dry run.
@@ -60,9 +58,10 @@ impl DaemonApiService {
         Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools: find_pool_ids(state, &pools)? })
     }
 
-    pub(in crate::storage) async fn create_from_image(
+    pub(super) async fn create_from_image(
         &self,
         request: ImportVm,
+        job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         let ImportVm { mut vm, image, seed } = request;
         let (state, name, path) = (self.state().await, vm.name.clone(), image.path.clone());
@@ -70,7 +69,7 @@ impl DaemonApiService {
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
         let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
         let NewVmImageSource { format, size_bytes, bytes_max, .. } = image;
-        let import = ImportVolume { path: path.clone(), format, changes: Vec::new(), pools, size_bytes, bytes_max };
+        let import = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes, bytes_max };
         let disk = self.prepare_import(&state, &name, &import).await?;
         let seed = match seed.zip(seed_name.as_deref()) {
             Some((path, name)) => {
@@ -82,17 +81,17 @@ impl DaemonApiService {
         };
         let further = std::mem::take(&mut vm.volumes);
         vm.volumes = [name].into_iter().chain(seed_name).chain(further).collect();
-        Box::pin(self.start_vm_creation(&state, vm, NewVmVolumePlan { empty: None, seed, images: vec![disk] }, &path))
+        Box::pin(self.start_vm_creation(&state, vm, NewVmVolumePlan { empty: None, seed, images: vec![disk] }, job))
             .await
     }
 
-    /// Validates a VM as if its volumes existed, and starts creating everything. `path` names its images for display.
+    /// Validates a VM as if its volumes existed, and starts creating everything.
     pub(super) async fn start_vm_creation(
         &self,
         state: &ClusterState,
         vm: CreateVm,
         parts: NewVmVolumePlan,
-        path: &str,
+        job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         let imported = parts.images.iter().chain(&parts.seed).map(PreparedImport::create);
         let volumes: Vec<Command> = parts.empty.clone().into_iter().chain(imported).collect();
@@ -100,36 +99,13 @@ impl DaemonApiService {
         let new = Box::pin(self.validate_new_vm(&then, vm.clone())).await?;
         self.check_new_vm_startable(&new).await?;
 
-        let (now, bytes) =
-            (self.0.wall.now(), parts.images.first().map(PreparedImport::file_bytes).unwrap_or_default());
-        let reporter = self.0.transfers.begin(TransferKind::Import, &vm.name, path, bytes, now)?;
-        reporter.send_modify(|view| view.vm = Some(vm.name.clone()));
-        let view = reporter.borrow().clone();
-        let api = Self(Arc::clone(&self.0));
-        self.worker()?.spawn_task(with_caller(async move {
-            finish_transfer(&reporter, Box::pin(api.create_or_roll_back(vm, parts, &new.nvram, &reporter)).await)
-        }));
-        Ok(view)
-    }
-
-    /// Creates the volumes and the VM, or nothing.
-    async fn create_or_roll_back(
-        &self,
-        vm: CreateVm,
-        parts: NewVmVolumePlan,
-        nvram: &[PlannedNvramVolume],
-        reporter: &TransferProgress,
-    ) -> Result<(), ApiError> {
-        let mut journal = VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), &vm.name);
-        let Err(error) = self.create_all(vm, parts, nvram, &mut journal, reporter).await else {
-            journal.remove();
-            return Ok(());
-        };
-        // After an unknown outcome a volume may still appear, so the next daemon checks again.
-        if journal.undo(&self.0).await && error.kind != ErrorKind::Unknown {
-            journal.remove();
-        }
-        Err(error)
+        let bytes = parts.images.first().map(PreparedImport::file_bytes).unwrap_or_default();
+        self.launch(job, bytes, |api, reporter| async move {
+            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &vm.name);
+            let result = api.create_all(vm, parts, &new.nvram, &mut journal, &reporter).await;
+            journal.close(&api.0, result).await
+        })
+        .await
     }
 
     async fn create_all(
@@ -143,18 +119,18 @@ impl DaemonApiService {
         let NewVmVolumePlan { empty, seed, images } = parts;
         if let Some(seed) = seed {
             let quiet = TransferProgress::new(reporter.borrow().clone());
-            Box::pin(self.run_import(seed, Some(&mut *journal), &quiet)).await?;
+            Box::pin(self.run_import(seed, journal, &quiet)).await?;
         }
         for image in images {
             reporter.send_modify(|view| (view.read_bytes, view.total_bytes) = (0, image.file_bytes()));
-            Box::pin(self.run_import(image, Some(&mut *journal), reporter)).await?;
+            Box::pin(self.run_import(image, journal, reporter)).await?;
         }
         reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
         if let Some(create) = empty {
-            self.new_volume(create, Some(&mut *journal)).await?;
+            self.new_volume(create, journal).await?;
         }
         for volume in nvram {
-            self.new_volume(volume.create(), Some(&mut *journal)).await?;
+            self.new_volume(volume.create(), journal).await?;
             let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
             *named = Some(volume.name.clone());
         }
@@ -198,17 +174,18 @@ fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
     Err(ApiError::invalid(message).vm(vm).todo(format!("choose a name of at most {most} characters")))
 }
 
-/// The pools with the most free space, on different nodes. To keep reads local, they include the VM's `home` unless it
-/// has less than half as much as another.
-fn choose_pools(mut pools: Vec<PoolView>, home: &str) -> Result<Vec<String>, ApiError> {
-    pools.retain(|pool| pool.state == PoolState::Ready);
-    let half = pools.iter().filter_map(|pool| pool.free_bytes).max().map(|most| most / 2);
-    pools.sort_by_key(|pool| {
-        (pool.node != home || pool.free_bytes < half, Reverse(pool.free_bytes), pool.place.clone())
-    });
-    let mut nodes = BTreeSet::new();
-    let apart = pools.into_iter().filter(|pool| nodes.insert(pool.node.clone()));
-    let chosen: Vec<String> = apart.map(|pool| pool.place).take(REPLICAS).collect();
+/// The pools with the most room, on different nodes. To keep reads local, they include the VM's `home` unless it has less
+/// than half as much as another.
+fn choose_pools(pools: &[PoolView], home: &str) -> Result<Vec<String>, ApiError> {
+    let half = PoolView::best_beside(pools, &[]).map_or(0, |best| best.placement_score() / 2);
+    let local = pools.iter().filter(|pool| pool.node == home && pool.placement_score() >= half);
+    let mut chosen = Vec::from_iter(PoolView::best_beside(local, &[]));
+    while chosen.len() < REPLICAS
+        && let Some(next) = PoolView::best_beside(pools, &chosen)
+    {
+        chosen.push(next);
+    }
+    let chosen: Vec<String> = chosen.into_iter().map(|pool| pool.place.clone()).collect();
     if chosen.is_empty() {
         return Err(ApiError::new(ErrorCode::FailedPrecondition, "there is no pool for the VM's disk")
             .todo("create one with `pollux pool add NODE:NAME DIRECTORY`"));
@@ -246,8 +223,8 @@ mod tests {
     fn default_pools_prefer_home_and_free_space() {
         let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
         let pools = vec![free("n1", "a", 5), free("n1", "b", 9), free("n2", "a", 1), free("n3", "a", 7)];
-        let of = |home| choose_pools(pools.clone(), home).unwrap();
+        let of = |home| choose_pools(&pools, home).unwrap();
         assert_eq!(["n1", "n2", "n3"].map(of), [["n1:b", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:b"]]);
-        assert!(choose_pools(Vec::new(), "n1").unwrap_err().todo.contains("pollux pool add"));
+        assert!(choose_pools(&[], "n1").unwrap_err().todo.contains("pollux pool add"));
     }
 }

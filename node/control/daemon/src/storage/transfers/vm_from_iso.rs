@@ -9,7 +9,10 @@ use pollux_state::{
     limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
 };
 
-use super::vm_from_image::{NewVmVolumePlan, check_name_free};
+use super::{
+    durable_job::PendingJob,
+    vm_from_image::{NewVmVolumePlan, check_name_free},
+};
 use crate::{
     api_helpers::{DaemonApiService, refusal_error},
     storage::{find_pool_ids, find_volume, pools},
@@ -20,9 +23,10 @@ fn is_file(iso: &str) -> bool {
 }
 
 impl DaemonApiService {
-    pub(in crate::storage) async fn create_with_installer(
+    pub(super) async fn create_with_installer(
         &self,
         request: InstallVm,
+        job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         let InstallVm { mut vm, discs: isos, disk_bytes, pools } = request;
         if isos.is_empty() || isos.len() + vm.discs.len() > CDROM_DRIVES.into() {
@@ -76,7 +80,7 @@ impl DaemonApiService {
             names.push(name);
         }
         vm.discs.splice(..0, names);
-        Box::pin(self.start_vm_creation(&state, vm, parts, &isos.join(", "))).await
+        Box::pin(self.start_vm_creation(&state, vm, parts, job)).await
     }
 }
 

@@ -1,0 +1,46 @@
+//! Balancing: one operation, during which the leader starts migrations until none would help.
+
+use alloc::format;
+
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{
+    ClusterState,
+    command::{ApplyOutcome, Refusal},
+    id::OpId,
+    operation::{Operation, OperationKind, OperationResult},
+};
+
+impl ClusterState {
+    /// The balancing operation in progress, if any.
+    #[must_use]
+    pub fn balancing(&self) -> Option<&Operation> {
+        self.operations.values().find(|it| it.kind == OperationKind::Balance && it.ended.is_none())
+    }
+}
+
+impl LogEntryApplier<'_> {
+    /// Asking again while one is in progress returns that one.
+    pub(super) fn begin_balance(&mut self) -> ApplyResult {
+        let op = self.state.balancing().map_or(self.proposal.id, |running| running.id);
+        if !self.state.operations.contains_key(&op) {
+            self.reserve_operation_slot()?;
+            self.insert_operation(OperationKind::Balance, Some(self.proposal.at));
+            self.event(EventSubject::operation(op), "balancing the hosts");
+        }
+        Ok(ApplyOutcome::Accepted(op))
+    }
+
+    /// Migrations that it has started continue.
+    pub(super) fn end_balance(&mut self, op: OpId, result: OperationResult) -> ApplyResult {
+        if self.state.balancing().is_none_or(|running| running.id != op) {
+            return Err(Refusal::Ended(op));
+        }
+        let how = if result.is_done() { "has finished" } else { "was cancelled" };
+        if !result.is_done() {
+            self.mark_cancelled(op);
+        }
+        self.end_operation(op, result);
+        self.event(EventSubject::operation(op), format!("balancing {how}"));
+        Ok(ApplyOutcome::Done)
+    }
+}

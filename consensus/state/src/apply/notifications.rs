@@ -1,0 +1,109 @@
+//! Notification channels, and the events that tell them about problems.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{
+    command::{ApplyOutcome, NotifyCommand, Refusal},
+    event::Notice,
+    limits::{CHANNELS_MAX, FAILURE_REASON_MAX, NAME_MAX, NOTIFY_ADDRESS_MAX, OPEN_PROBLEMS_MAX, RECIPIENTS_MAX},
+    notifications::{Notifications, NotifyChannel, NotifyTarget},
+    text_sanitizing::{clip, sanitize},
+    validation::check_name,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn apply_notify_command(&mut self, command: &NotifyCommand) -> ApplyResult {
+        match command {
+            NotifyCommand::AddChannel { name, target } => self.add_channel(name, target)?,
+            NotifyCommand::RemoveChannel { name } => {
+                self.state.notifications.channels.remove(name).ok_or_else(|| no_such_channel(name))?;
+                if self.state.notifications.is_unused() {
+                    self.state.notifications = Notifications::default();
+                }
+                self.event(EventSubject::default(), format!("notification channel {name} was removed"));
+            }
+            NotifyCommand::RecordProblems { raised, cleared } => self.record_problems(raised, cleared)?,
+            NotifyCommand::RecordDelivery { name, delivered, failure } => {
+                let delivered = self.state.last_event.min(*delivered);
+                let channel = self.state.notifications.channels.get_mut(name).ok_or_else(|| no_such_channel(name))?;
+                channel.delivered = channel.delivered.max(delivered);
+                channel.failure = failure.as_deref().map(|why| clip(why, FAILURE_REASON_MAX));
+            }
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn add_channel(&mut self, name: &str, target: &NotifyTarget) -> Result<(), Refusal> {
+        check_name("channel", name)?;
+        check_target(target)?;
+        let channels = &self.state.notifications.channels;
+        if channels.contains_key(name) {
+            return Err(Refusal::NameTaken(name.into()));
+        }
+        if channels.len() >= CHANNELS_MAX {
+            return Err(Refusal::full("notification channels", CHANNELS_MAX));
+        }
+        self.event(EventSubject::default(), format!("notification channel {name} was added"));
+        let channel = NotifyChannel { target: target.clone(), delivered: self.state.last_event, failure: None };
+        self.state.notifications.channels.insert(name.into(), channel);
+        Ok(())
+    }
+
+    /// Two leaders may report the same change; only the first report makes an event.
+    fn record_problems(
+        &mut self,
+        raised: &BTreeMap<String, String>,
+        cleared: &BTreeSet<String>,
+    ) -> Result<(), Refusal> {
+        if self.state.notifications.is_unused() {
+            return Err(Refusal::invalid("problems", "there is no notification channel"));
+        }
+        for key in cleared {
+            if let Some(text) = self.state.notifications.open_problems.remove(key) {
+                self.notice(
+                    Some(Notice::ProblemCleared(key.clone())),
+                    EventSubject::default(),
+                    &format!("resolved: {text}"),
+                );
+            }
+        }
+        for (key, text) in raised {
+            let (key, open) = (clip(key, FAILURE_REASON_MAX), &mut self.state.notifications.open_problems);
+            if open.len() < OPEN_PROBLEMS_MAX && !open.contains_key(&key) {
+                open.insert(key.clone(), sanitize(text));
+                self.notice(Some(Notice::ProblemRaised(key)), EventSubject::default(), &format!("problem: {text}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn no_such_channel(name: &str) -> Refusal {
+    Refusal::NoSuchChannel(clip(name, NAME_MAX))
+}
+
+/// Checks only the limits. The daemon, which has the parsers, checks the syntax.
+fn check_target(target: &NotifyTarget) -> Result<(), Refusal> {
+    let longest = match target {
+        NotifyTarget::Webhook { url } => url.0.len(),
+        NotifyTarget::Mail { to, .. } if !(1..=RECIPIENTS_MAX).contains(&to.len()) => {
+            return Err(Refusal::invalid("mail", format!("{} recipients; give 1 to {RECIPIENTS_MAX}", to.len())));
+        }
+        NotifyTarget::Mail { to, from, server, login } => {
+            let login = login.iter().flat_map(|(user, password)| [user, &password.0]);
+            to.iter().chain([from, server]).chain(login).map(String::len).max().unwrap_or_default()
+        }
+    };
+    if longest > NOTIFY_ADDRESS_MAX {
+        return Err(Refusal::invalid(
+            "channel",
+            format!("an address or password is longer than {NOTIFY_ADDRESS_MAX} bytes"),
+        ));
+    }
+    Ok(())
+}

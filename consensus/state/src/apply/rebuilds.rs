@@ -1,0 +1,205 @@
+//! Replica rebuilds, replica counts and known differences between replicas ([`crate::rebuild`], safety rule 29).
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use crate::{
+    command::{ApplyOutcome, Refusal},
+    feature_level::HEALING_SINCE,
+    id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
+    limits::{INITIAL_REPLICAS_MAX, REBUILDS_MAX, REPLICAS_MAX},
+    operation::{OperationKind, OperationResult, Rebuild},
+    text_sanitizing::sanitize,
+    volume::Volume,
+};
+
+impl LogEntryApplier<'_> {
+    /// Adds a replica that replaces `from`, or a missing one.
+    pub(super) fn begin_rebuild(
+        &mut self,
+        id: VolumeId,
+        from: Option<ReplicaId>,
+        pool: PoolId,
+        version: u64,
+    ) -> ApplyResult {
+        let op = self.proposal.id;
+        if self.state.operations.contains_key(&op) {
+            // A repeated proposal, as in a VM migration.
+            return Ok(ApplyOutcome::Accepted(op));
+        }
+        let volume = self.volume_at_version(id, version)?;
+        self.check_rebuildable(volume, from)?;
+        self.check_new_replica(volume, pool)?;
+        if self.state.rebuilds().count() >= REBUILDS_MAX {
+            return Err(Refusal::full("running rebuilds", REBUILDS_MAX));
+        }
+        let (volume_name, to_place) = (volume.name.clone(), self.state.pool_location(pool));
+        let from_place = from.map(|from| self.state.replica_location(volume, from)).unwrap_or_default();
+        let from_node = from.and_then(|from| self.state.node_of_replica(volume, from));
+        self.reserve_operation_slot()?;
+
+        let to = self.new_replica(id, pool)?;
+        let drops_early = !self.rules.await_rebuild;
+        let volume = self.volume_mut(id)?;
+        match from {
+            None => volume.missing_replicas -= 1,
+            Some(from) if drops_early && volume.set.iter().any(|it| *it != from) => {
+                volume.remove_replicas(|it| it == from);
+            }
+            Some(_) => {}
+        }
+        let text = format!("rebuilding a replica of volume {volume_name} in {to_place}");
+        let kind = OperationKind::Rebuild { volume: id, volume_name, from, from_node, to, from_place, to_place };
+        self.insert_operation(kind, Some(self.proposal.at));
+        self.rebuild_event(id, op, text);
+        Ok(ApplyOutcome::Accepted(op))
+    }
+
+    fn check_rebuildable(&self, volume: &Volume, from: Option<ReplicaId>) -> Result<(), Refusal> {
+        check_writable(volume)?;
+        let why: String = match (from, self.state.rebuild_of(volume.id)) {
+            (_, Some(Rebuild { op, .. })) => format!("operation {op} is already rebuilding one of its replicas"),
+            _ if volume.has_mismatch() => "its replicas are known to differ".into(),
+            (None, _) if volume.missing_replicas == 0 => "it is not missing a replica".into(),
+            (None, _) => return Ok(()),
+            (Some(from), _) if volume.moving.is_some_and(|it| from == it.from || from == it.to) => {
+                "a storage migration is using that replica".into()
+            }
+            (Some(from), _) => return self.find_replica(volume, from).map(drop),
+        };
+        Err(Refusal::volume(volume, why))
+    }
+
+    /// Ends the rebuild, if any, that `joined` decides by entering the in-sync set. The caller has raised the version.
+    pub(super) fn settle_rebuild(&mut self, id: VolumeId, joined: ReplicaId) -> Result<(), Refusal> {
+        let Some(Rebuild { op, from, to, .. }) = self.state.rebuild_of(id) else { return Ok(()) };
+        let volume = self.volume(id)?;
+        let (name, location) = (&volume.name, self.state.replica_location(volume, joined));
+        let old = from.map(|from| (from, self.state.replica_location(volume, from)));
+        let (surplus, result, text) = match old {
+            Some((from, _)) if from == joined => {
+                let text = format!("volume {name} needs no rebuild: its replica in {location} has caught up");
+                (Some(to), OperationResult::Cancelled, text)
+            }
+            _ if joined != to => return Ok(()),
+            Some((from, old)) if volume.set.contains(&from) => {
+                let text =
+                    format!("volume {name} has a new replica in {location}; the one in {old} is in sync, and stays");
+                (None, OperationResult::Rebuilt, text)
+            }
+            Some((from, old)) => {
+                let text = format!("volume {name} has a new replica in {location}; the one in {old} was removed");
+                (Some(from), OperationResult::Rebuilt, text)
+            }
+            None => (None, OperationResult::Rebuilt, format!("volume {name} has a new replica in {location}")),
+        };
+        let volume = self.volume_mut(id)?;
+        volume.replicas.retain(|id, _| Some(*id) != surplus);
+        volume.forget_removed_replicas();
+        self.end_operation(op, result);
+        self.rebuild_event(id, op, text);
+        Ok(())
+    }
+
+    /// Removes the new replica, which is not in sync yet. Without a `reason`, a user has cancelled the rebuild.
+    pub(super) fn abort_rebuild(&mut self, op: OpId, reason: Option<&str>) -> ApplyResult {
+        let Rebuild { volume: id, to, .. } = self.state.rebuilds().find(|it| it.op == op).ok_or(Refusal::Ended(op))?;
+        let volume = self.volume(id)?;
+        let (name, location) = (volume.name.clone(), self.state.replica_location(volume, to));
+        let wanted = self.state.wanted_replicas(volume);
+        self.volume_mut(id)?.remove_replicas(|replica| replica == to);
+        let text = if let Some(reason) = reason {
+            self.end_operation(op, OperationResult::Failed { reason: sanitize(reason) });
+            format!("the rebuild of volume {name} in {location} was stopped: {reason}")
+        } else {
+            self.mark_cancelled(op);
+            self.end_operation(op, OperationResult::Cancelled);
+            format!("a user cancelled the rebuild of volume {name} in {location}")
+        };
+        self.keep_wanted_replicas(id, wanted);
+        self.rebuild_event(id, op, text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Ends the rebuilds whose volume or new replica another entry has removed, or whose new replica an operator has
+    /// made the only one.
+    pub(super) fn review_rebuilds(&mut self) {
+        let is_obsolete = |it: &Rebuild| {
+            let volume = self.state.volumes.get(&it.volume);
+            volume.is_none_or(|volume| !volume.replicas.contains_key(&it.to) || volume.set.contains(&it.to))
+        };
+        for Rebuild { op, .. } in self.state.rebuilds().filter(is_obsolete).collect::<Vec<_>>() {
+            self.end_operation(op, OperationResult::Failed { reason: "its new replica was removed".into() });
+        }
+    }
+
+    /// Records the replicas that a volume lacks after an entry has removed some without anybody wanting fewer.
+    pub(super) fn keep_wanted_replicas(&mut self, id: VolumeId, wanted: usize) {
+        let Some(volume) = self.state.volumes.get(&id).filter(|_| self.state.level >= HEALING_SINCE) else { return };
+        let missing = wanted.min(REPLICAS_MAX).saturating_sub(self.state.replica_count(volume));
+        if let Some(volume) = self.state.volumes.get_mut(&id) {
+            volume.missing_replicas = u8::try_from(missing).unwrap_or_default();
+        }
+    }
+
+    /// Refuses to let a user migrate or remove a replica that a rebuild is filling.
+    pub(super) fn check_not_rebuilding(
+        &self,
+        volume: &Volume,
+        is_used: impl Fn(Rebuild) -> bool,
+    ) -> Result<(), Refusal> {
+        let Some(Rebuild { op, .. }) = self.state.rebuild_of(volume.id).filter(|it| is_used(*it)) else {
+            return Ok(());
+        };
+        Err(Refusal::volume(
+            volume,
+            format!("operation {op} is rebuilding that replica; wait for it to finish, or cancel it"),
+        ))
+    }
+
+    /// Adds a replica in each of `pools`. The volume then has all that it should have.
+    pub(super) fn set_replica_count(&mut self, id: VolumeId, pools: &BTreeSet<PoolId>, version: u64) -> ApplyResult {
+        let volume = self.volume_at_version(id, version)?;
+        pools.iter().try_for_each(|pool| self.check_new_replica(volume, *pool))?;
+        let count = self.state.replica_count(volume) + pools.len();
+        if !pools.is_empty() && count > INITIAL_REPLICAS_MAX {
+            return Err(Refusal::invalid("replicas", format!("{count}; give 1 to {INITIAL_REPLICAS_MAX}")));
+        }
+        if volume.replicas.len() + pools.len() > REPLICAS_MAX {
+            return Err(Refusal::volume(volume, "one of its replicas is being replaced; wait for that to finish"));
+        }
+        let text =
+            format!("volume {} is to have {count} {}", volume.name, if count == 1 { "replica" } else { "replicas" });
+        pools.iter().try_for_each(|pool| self.insert_replica(id, *pool).map(drop))?;
+        let volume = self.volume_mut(id)?;
+        volume.missing_replicas = 0;
+        if !pools.is_empty() {
+            volume.change_set(|_| {});
+        }
+        self.event(EventSubject::volume(id), text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// The writer has compared the in-sync replicas. A clean result counts only if it covers those that differed.
+    pub(super) fn record_mismatch(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+        version: u64,
+        replicas: &BTreeSet<ReplicaId>,
+    ) -> ApplyResult {
+        let volume = self.volume_for_writer(id, generation, version)?;
+        let compared = if replicas.is_empty() { &volume.mismatched } else { replicas };
+        if !compared.is_subset(&volume.set) || replicas.len() == 1 {
+            return Err(Refusal::volume(volume, "the comparison did not cover these replicas"));
+        }
+        let volume = self.volume_mut(id)?;
+        volume.mismatched = if replicas.is_empty() { BTreeSet::new() } else { &volume.mismatched | replicas };
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn rebuild_event(&mut self, id: VolumeId, op: OpId, text: String) {
+        let vm = self.state.volumes.get(&id).and_then(|volume| volume.user);
+        self.event(EventSubject { vm, volume: Some(id), ..EventSubject::operation(op) }, text);
+    }
+}

@@ -1,0 +1,74 @@
+//! Decides whether automatic healing is suspended.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+
+use crate::{
+    ClusterState, UnixMs,
+    ha_settings::{HaSuspension, is_storm},
+    id::{Incarnation, NodeId},
+    settings::REBUILD_AFTER_MS_DEFAULT,
+};
+
+impl ClusterState {
+    /// The reason why automatic restarts, rebuilds and migrations are suspended at `now`, if any.
+    #[must_use]
+    pub fn suspension(&self, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
+        if now < self.healing.paused_until {
+            return Some(HaSuspension::Paused(self.healing.paused_until));
+        }
+        // An unresponsive drained host is being upgraded, not dead.
+        let in_service =
+            || self.nodes.values().filter(|it| it.incarnation != Incarnation::default() && it.drain.is_none());
+        let since = |node| self.availability.down_since.get(&node).copied().unwrap_or(now);
+        let failures = in_service().filter(|node| down.contains(&node.id)).map(|node| since(node.id)).collect();
+        let window_ms = self.settings.rebuild_after_ms().unwrap_or(u64::MAX).min(REBUILD_AFTER_MS_DEFAULT);
+        find_storm(failures, window_ms, in_service().count()).filter(|_| now >= self.healing.despite_storm_until)
+    }
+}
+
+/// Failures count as one event if each follows the last within `window_ms`. Hosts that died earlier count neither as
+/// part of it, nor towards the total.
+fn find_storm(mut failures: Vec<UnixMs>, window_ms: u64, mut total: usize) -> Option<HaSuspension> {
+    failures.sort_unstable();
+    for together in failures.chunk_by(|one, next| next - one < window_ms) {
+        if is_storm(together.len(), total) {
+            return Some(HaSuspension::Storm { unresponsive: together.len(), total });
+        }
+        total -= together.len();
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ha_settings::HaRestartOverrides;
+
+    fn storm(failures: &[UnixMs], total: usize) -> Option<(usize, usize)> {
+        let Some(HaSuspension::Storm { unresponsive, total }) = find_storm(failures.into(), 100, total) else {
+            return None;
+        };
+        Some((unresponsive, total))
+    }
+
+    #[test]
+    fn storm_needs_several_hosts_and_over_a_third() {
+        assert_eq!(storm(&[0], 2), None, "one host of any number may die");
+        assert_eq!(storm(&[0, 0], 6), None);
+        assert_eq!(storm(&[0, 0], 5), Some((2, 5)));
+    }
+
+    #[test]
+    fn only_hosts_that_fail_together_count() {
+        assert_eq!(storm(&[200, 0, 100], 7), None);
+        assert_eq!(storm(&[0, 99, 198], 7), Some((3, 7)), "a failure that spreads");
+        assert_eq!(storm(&[0, 500, 1_000, 1_010], 7), Some((2, 5)), "two of the remaining five");
+    }
+
+    #[test]
+    fn ha_pause_expires_automatically() {
+        let healing = HaRestartOverrides { paused_until: 20, ..HaRestartOverrides::default() };
+        let state = ClusterState { healing, ..ClusterState::default() };
+        assert_eq!([19, 20].map(|now| state.suspension(&BTreeSet::new(), now)), [Some(HaSuspension::Paused(20)), None]);
+    }
+}

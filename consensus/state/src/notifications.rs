@@ -1,0 +1,68 @@
+//! Notification channels, and what they have been told.
+//!
+//! Automatic actions and the beginning and end of problems are events. Each channel has a cursor into the events, so a
+//! new leader continues where the last one stopped.
+
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use core::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The notification state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notifications {
+    /// The channels, by name.
+    pub channels: BTreeMap<String, NotifyChannel>,
+    /// The descriptions of the problems whose beginning was recorded, by key. Empty without channels.
+    pub open_problems: BTreeMap<String, String>,
+}
+
+/// A destination for notifications.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotifyChannel {
+    /// Where they go.
+    pub target: NotifyTarget,
+    /// The number of the last event that it needs no message about.
+    pub delivered: u64,
+    /// The error of the last delivery, if it failed.
+    pub failure: Option<String>,
+}
+
+/// The address of a channel.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NotifyTarget {
+    /// Mail.
+    Mail {
+        /// The recipients.
+        to: Vec<String>,
+        /// The sender.
+        from: String,
+        /// The server, as a URL whose scheme selects the encryption.
+        server: String,
+        /// The user name and the password.
+        login: Option<(String, Secret)>,
+    },
+    /// An HTTP POST.
+    Webhook {
+        /// The URL. Chat services put their token into it.
+        url: Secret,
+    },
+}
+
+/// Text that `Debug` does not print.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+impl Notifications {
+    /// True if there is no channel.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.channels.is_empty()
+    }
+}

@@ -1,0 +1,70 @@
+//! Replica rebuilds, and the number of replicas that a volume should have (safety rule 29).
+//!
+//! ```text
+//!   BeginRebuild            JoinSet (new replica)
+//!  --------------> copying -----------------------> the lost replica is removed
+//!                     |
+//!                     | JoinSet (lost replica), AbortRebuild, Cancel
+//!                     '---------------------------> the new replica is removed
+//! ```
+//! Both outcomes remove only a replica outside the in-sync set. The volume's writer fills the new replica like any
+//! other that lacks data, so a rebuild continues when the writer or the leader changes.
+
+use crate::{
+    ClusterState,
+    id::{NodeId, ReplicaId, VolumeId},
+    operation::{OperationKind, Rebuild},
+    volume::{Replica, Volume},
+};
+
+impl ClusterState {
+    /// All rebuilds in progress.
+    pub fn rebuilds(&self) -> impl Iterator<Item = Rebuild> {
+        self.operations.values().filter(|operation| operation.ended.is_none()).filter_map(|operation| {
+            let OperationKind::Rebuild { volume, from, to, .. } = operation.kind else { return None };
+            let exists = |from: &ReplicaId| self.volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(from));
+            Some(Rebuild { op: operation.id, volume, from: from.filter(exists), to })
+        })
+    }
+
+    /// The rebuild in progress for a volume, if any.
+    #[must_use]
+    pub fn rebuild_of(&self, volume: VolumeId) -> Option<Rebuild> {
+        self.rebuilds().find(|rebuild| rebuild.volume == volume)
+    }
+
+    /// The number of replicas that a volume has. A replica and its replacement count as one.
+    #[must_use]
+    pub fn replica_count(&self, volume: &Volume) -> usize {
+        let replaced =
+            self.rebuild_of(volume.id).is_some_and(|it| it.from.is_some() && volume.replicas.contains_key(&it.to));
+        volume.replicas.len().saturating_sub(usize::from(volume.moving.is_some()) + usize::from(replaced))
+    }
+
+    /// The number of replicas that a volume should have.
+    #[must_use]
+    pub fn wanted_replicas(&self, volume: &Volume) -> usize {
+        self.replica_count(volume) + usize::from(volume.missing_replicas)
+    }
+
+    /// The node that copies data between the replicas of a volume that nobody else is using: that of the authority or,
+    /// if that is down or broken, of another in-sync replica.
+    #[must_use]
+    pub fn idle_volume_maintainer(&self, volume: &Volume) -> Option<NodeId> {
+        let usable = |id: &ReplicaId| {
+            let node = self.node_of_replica(volume, *id).filter(|node| !self.availability.down.contains(node));
+            node.filter(|_| volume.replicas.get(id).is_some_and(Replica::is_healthy))
+        };
+        usable(&volume.authority).or_else(|| volume.set.iter().find_map(usable))
+    }
+
+    /// True if the volume's writer, if it has one, may be replaced for maintenance: it has exited, or was only doing
+    /// maintenance on a host that is down.
+    #[must_use]
+    pub fn is_unattended(&self, volume: &Volume) -> bool {
+        let abandoned = volume
+            .holder
+            .is_some_and(|hold| hold.purpose.is_preemptible() && self.availability.down.contains(&hold.owner.node));
+        abandoned || self.writer(volume).is_none_or(|writer| !self.is_current(writer))
+    }
+}

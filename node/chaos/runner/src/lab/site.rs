@@ -1,0 +1,42 @@
+//! A lab with racks, in which hardware fails permanently and is replaced.
+
+use anyhow::{Context as _, Result};
+
+use crate::{
+    cluster_status::inventory::{ClusterInventory, POOLS, to_args},
+    lab::lab_setup::RunningLabTestbed,
+};
+
+/// Two nodes in each rack. The loss of more than a third of the nodes would suspend healing.
+pub const SITE_NODES: u8 = 6;
+const RACKS: [&str; 3] = ["a", "b", "c"];
+/// The shortest delay that a cluster accepts. Some temporary faults last longer, and some end before it.
+const REBUILD_AFTER: &str = "10s";
+
+impl RunningLabTestbed {
+    pub(super) fn set_up_site(&self) -> Result<()> {
+        for (host, rack) in self.nodes.hosts().iter().zip(RACKS.into_iter().cycle()) {
+            self.run_checked(0, &to_args(&["node", "set", host.name(), "--rack", rack]))?;
+        }
+        self.run_checked(0, &to_args(&["cluster", "set", "--rebuild-after", REBUILD_AFTER]))
+    }
+
+    /// Replaces a node's lost pools with empty ones, or its dead host with a new node in the same rack.
+    pub(crate) fn replace_hardware(&mut self, node: &str, inventory: &ClusterInventory) -> Result<()> {
+        self.journal.note(&format!("the failed hardware of {node} is replaced"));
+        if let Some(via) = self.nodes.index_of(node) {
+            for pool in POOLS {
+                self.run_checked(via, &to_args(&["pool", "remove", &format!("{node}:{pool}")]))?;
+            }
+            self.disks.wipe(node).context("cannot empty the pools")?;
+            return self.add_pools(via);
+        }
+        let rack = inventory.nodes().iter().find(|it| it.name == node).and_then(|it| it.rack.as_deref());
+        self.run_checked(0, &to_args(&["node", "remove", node, "--lost", "--operator", "chaos", "--yes"]))?;
+        let new = self.lab.add_node()?;
+        self.run_checked(0, &to_args(&["node", "set", &new, "--rack", rack.context("the dead node has no rack")?]))?;
+        self.disks.add_node(&new)?;
+        self.nodes.add(self.lab.host(&new)?);
+        self.add_pools(self.nodes.hosts().len() - 1)
+    }
+}

@@ -1,0 +1,76 @@
+//! Asks the nodes for what the planners need to know beyond the log.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt as _, future::join_all, stream};
+use pollux_healing::{Observations, PoolSpace, balance::CpuLoad};
+use pollux_leader::NodeHealthMap;
+use pollux_pools::PoolUsage;
+use pollux_state::{ClusterState, id::ReplicaId, volume::Volume};
+
+use crate::{
+    api_helpers::DaemonApiService,
+    peers::{rpc::ask, rpc_client},
+    storage::usage_on,
+};
+
+/// Most volumes whose writers are asked at once.
+const QUERIES_MAX: usize = 32;
+
+impl DaemonApiService {
+    /// The time and the health of the nodes.
+    pub(crate) fn observations(&self, health: &NodeHealthMap) -> Observations {
+        Observations { now: self.0.wall.now(), nodes: health.clone().unwrap_or_default(), ..Observations::default() }
+    }
+
+    /// The reports of the pools on the nodes that are up.
+    pub(crate) async fn pool_reports(&self, state: &ClusterState, seen: &Observations) -> Vec<PoolUsage> {
+        let with_pools: BTreeSet<_> = state.pools.values().map(|pool| pool.node).collect();
+        usage_on(&self.0, &(&with_pools - &seen.down())).await
+    }
+
+    /// Adds the pools' `reports`, and the replicas that are behind and do not catch up although their host is up.
+    pub(crate) async fn add_storage(&self, state: &ClusterState, reports: &[PoolUsage], seen: &mut Observations) {
+        for PoolUsage { pool, space } in reports {
+            let Ok(it) = space else {
+                seen.failed_pools.insert(*pool, 0);
+                continue;
+            };
+            let (size, free, replicas) = (it.size, it.free, it.replicas.iter().copied().collect());
+            let (volume_max, in_memory, has_snapshots, is_full) = (it.file_max, it.in_memory, it.shares, it.is_full());
+            seen.pools.insert(*pool, PoolSpace { size, free, volume_max, in_memory, has_snapshots, is_full, replicas });
+        }
+        let down = seen.down();
+        let is_behind = |volume: &&Volume| {
+            let mut outside = volume.replicas.keys().filter(|id| !volume.set.contains(id));
+            outside.any(|id| state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node)))
+        };
+        let writers = state.volumes.values().filter(is_behind).filter_map(|it| Some((it.id, state.writer(it)?.node)));
+        let writers = writers.filter(|(_, node)| !down.contains(node));
+        let queries: Vec<_> =
+            writers.map(|(volume, node)| rpc_client::query(&self.0, node, ask::Volume(volume))).collect();
+        let live: Vec<_> = stream::iter(queries).buffer_unordered(QUERIES_MAX).collect().await;
+        let replicas = live.into_iter().flatten().flatten().flat_map(|status| status.replicas);
+        seen.stalled = replicas.filter(|it| !it.reached).map(|it| ReplicaId(it.id)).collect();
+    }
+
+    /// The CPU load in the last minutes. A VM that has migrated meanwhile is measured on both hosts.
+    pub(crate) async fn measure_cpu(&self, state: &ClusterState, seen: &Observations) -> CpuLoad {
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+        let thousandths = |percent: f64, cpus: u32| (percent * 10.0 * f64::from(cpus)) as u64;
+        let down = seen.down();
+        let hosts = || state.hosts().filter(|node| !down.contains(&node.id));
+        let means = join_all(hosts().map(|node| rpc_client::query(&self.0, node.id, ask::MeanCpuUsage))).await;
+        let mut load = CpuLoad::default();
+        for (node, mean) in hosts().zip(means).filter_map(|(node, mean)| Some((node, mean?))) {
+            let mut rest = thousandths(mean.host, node.facts.processors);
+            for (vm, percent) in mean.vms.iter().filter_map(|(vm, percent)| Some((state.vms.get(vm)?, *percent))) {
+                let used = thousandths(percent, vm.spec.vcpus);
+                *load.vms.entry(vm.id).or_default() += used;
+                rest = rest.saturating_sub(used);
+            }
+            load.hosts.insert(node.id, rest);
+        }
+        load
+    }
+}

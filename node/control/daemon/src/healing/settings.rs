@@ -1,0 +1,84 @@
+//! Changes of the cluster's settings, and of the number of a volume's replicas.
+
+use std::collections::BTreeSet;
+
+use pollux_api::{ApiError, ClusterSettingsView, ErrorCode, HealingView, SetClusterSettings};
+use pollux_healing::replica_placement::ReplicaPlacer;
+use pollux_state::{
+    ClusterState, Command, UnixMs, VolumeCommand,
+    ha_settings::HaRestartOverrides,
+    limits::INITIAL_REPLICAS_MAX,
+    settings::{REBUILD_AFTER_MS_DEFAULT, RebuildPolicy},
+    volume::Volume,
+};
+
+use crate::api_helpers::DaemonApiService;
+
+pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
+    let rebuild_after_s = state.settings.rebuild_after_ms().map(|ms| ms / 1000);
+    ClusterSettingsView {
+        auto_rebuild: rebuild_after_s.is_some(),
+        rebuild_after_s,
+        auto_balance: state.settings.auto_balance,
+        healing: pause_view(state.healing, now),
+        channels: state.notifications.channels.keys().cloned().collect(),
+    }
+}
+
+pub(crate) fn pause_view(healing: HaRestartOverrides, now: UnixMs) -> HealingView {
+    let later = |until: u64| Some(until).filter(|until| *until > now);
+    let (paused_until, despite_storm_until) = (later(healing.paused_until), later(healing.despite_storm_until));
+    HealingView { active: paused_until.is_none(), paused_until, despite_storm_until }
+}
+
+/// The entry for a request.
+pub(crate) fn command(state: &ClusterState, request: &SetClusterSettings) -> Result<Command, ApiError> {
+    let rebuild = match (request.auto_rebuild, request.rebuild_after_s) {
+        (Some(false), Some(_)) => {
+            return Err(ApiError::invalid("rebuilds cannot be off and have a delay; give one of the two"));
+        }
+        (Some(false), None) => Some(RebuildPolicy::Off),
+        (_, Some(seconds)) => Some(RebuildPolicy::After(seconds.saturating_mul(1000))),
+        (Some(true), None) => {
+            Some(RebuildPolicy::After(state.settings.rebuild_after_ms().unwrap_or(REBUILD_AFTER_MS_DEFAULT)))
+        }
+        (None, None) => None,
+    };
+    Ok(Command::ChangeSettings { rebuild, auto_balance: request.auto_balance })
+}
+
+impl DaemonApiService {
+    /// The entry that gives a volume so many replicas. Only a user can choose a replica to delete.
+    pub(crate) async fn replica_count_command(
+        &self,
+        state: &ClusterState,
+        volume: &Volume,
+        wanted: u32,
+    ) -> Result<Command, ApiError> {
+        let (name, has, wanted) = (&volume.name, state.replica_count(volume), wanted as usize);
+        if !(1..=INITIAL_REPLICAS_MAX).contains(&wanted) {
+            return Err(ApiError::invalid(format!("replicas: {wanted}; give 1 to {INITIAL_REPLICAS_MAX}")).volume(name));
+        }
+        if wanted < has {
+            let todo = format!(
+                "nothing was changed; choose the one to delete: `pollux volume replica remove {name} NODE:POOL`"
+            );
+            return Err(ApiError::new(ErrorCode::DataLossRisk, format!("volume {name} has {has} replicas"))
+                .volume(name)
+                .todo(todo));
+        }
+        let mut seen = self.observations(&self.health().await);
+        self.add_storage(state, &self.pool_reports(state, &seen).await, &mut seen).await;
+        let (mut placer, mut pools) = (ReplicaPlacer::new(state, &seen), BTreeSet::new());
+        for _ in has..wanted {
+            let pool = placer.choose(volume, None, |_| false).map_err(|why| {
+                ApiError::new(ErrorCode::NoEligibleNode, format!("volume {name} cannot have {wanted} replicas: {why}"))
+                    .volume(name)
+                    .todo("nothing was changed; see `pollux pool list`")
+            })?;
+            placer.assign(volume, pool.id);
+            pools.insert(pool.id);
+        }
+        Ok(VolumeCommand::SetReplicaCount { volume: volume.id, pools, version: volume.version }.into())
+    }
+}

@@ -1,0 +1,194 @@
+//! Explains what the cluster is doing by itself, what keeps it from healing, and whether it survives the loss of a rack.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pollux_api::{HealingTaskState, HealingTaskView, Problem, ProblemCode, RackView};
+use pollux_healing::{
+    Observations, evacuation,
+    rebuild::{self, RebuildBlocker, RebuildWait},
+};
+use pollux_pools::PoolUsage;
+use pollux_state::{
+    ClusterState,
+    feature_level::HEALING_SINCE,
+    id::{NodeId, VmId, VolumeId},
+    operation::{Operation, OperationKind},
+    placement::{RackRisk, VmScheduler},
+    settings::RebuildPolicy,
+    volume::Volume,
+};
+
+use crate::{api_helpers::DaemonApiService, name_list_format::format_names};
+
+/// The healing in progress, and its obstacles.
+#[derive(Debug, Default)]
+pub(crate) struct HealingStatus {
+    pub(crate) tasks: Vec<HealingTaskView>,
+    pub(crate) problems: Vec<Problem>,
+}
+
+impl DaemonApiService {
+    /// Computes the plans that the leader computes. Empty if the health of the nodes is unknown.
+    pub(crate) async fn healing_status(
+        &self,
+        state: &ClusterState,
+        mut seen: Observations,
+        pools: &[PoolUsage],
+    ) -> HealingStatus {
+        if state.level < HEALING_SINCE || seen.nodes.is_empty() {
+            return HealingStatus::default();
+        }
+        self.add_storage(state, pools, &mut seen).await;
+        let waiting = rebuild::plan(state, &seen).waiting;
+        let running =
+            state.operations.values().filter(|it| it.ended.is_none()).filter_map(|it| running_task(state, it));
+        let mut tasks: Vec<HealingTaskView> = running.collect();
+        for (volume, wait) in waiting.iter().filter(|(_, wait)| !matches!(wait, RebuildWait::Off { .. })) {
+            let how = if matches!(wait, RebuildWait::Blocked(_)) {
+                HealingTaskState::Blocked
+            } else {
+                HealingTaskState::Waiting
+            };
+            let task = volume_task(state, *volume, "replace", how, wait.to_string());
+            // A rebuild that has started may be blocked, too.
+            let started = tasks.iter().position(|it| it.volume == task.volume).map(|at| tasks.remove(at));
+            tasks.push(HealingTaskView { operation: started.and_then(|it| it.operation), ..task });
+        }
+        let failed_logs = seen.nodes.values().filter(|it| it.log.failure().is_some()).map(|it| it.node).collect();
+        for it in evacuation::plan(state, &seen, &failed_logs) {
+            let (how, why) = match it.targets.first() {
+                Some(_) => (HealingTaskState::Waiting, it.why),
+                None => (HealingTaskState::Blocked, format!("{}, but no other host would be better", it.why)),
+            };
+            tasks.push(vm_task(state, it.vm, &format!("off {}", state.node_name(it.from)), how, why));
+        }
+        tasks.sort_by_key(|it| it.state);
+        HealingStatus { tasks, problems: blocked_rebuilds(state, &waiting) }
+    }
+}
+
+fn running_task(state: &ClusterState, operation: &Operation) -> Option<HealingTaskView> {
+    let (how, why) = (HealingTaskState::Running, operation.trigger.clone()?);
+    let in_pool =
+        |task: HealingTaskView, place: &str| HealingTaskView { what: format!("{} {place}", task.what), ..task };
+    let task = match &operation.kind {
+        OperationKind::Migrate { vm, to, .. } => vm_task(state, *vm, &format!("to {}", state.node_name(*to)), how, why),
+        OperationKind::MoveVolume { volume, to_place, .. } => {
+            in_pool(volume_task(state, *volume, "migrate", how, why), &format!("to {to_place}"))
+        }
+        OperationKind::Rebuild { volume, to_place, .. } => {
+            in_pool(volume_task(state, *volume, "rebuild", how, why), &format!("in {to_place}"))
+        }
+        OperationKind::Balance => HealingTaskView {
+            state: how,
+            what: "balance the hosts".into(),
+            why,
+            vm: None,
+            volume: None,
+            operation: None,
+        },
+        OperationKind::Drain { .. } => return None,
+    };
+    Some(HealingTaskView { operation: Some(operation.id.to_string()), ..task })
+}
+
+fn vm_task(state: &ClusterState, vm: VmId, direction: &str, how: HealingTaskState, why: String) -> HealingTaskView {
+    let name = crate::vms::spec_conversions::vm_name(state, vm);
+    HealingTaskView {
+        state: how,
+        what: format!("migrate VM {name} {direction}"),
+        why,
+        vm: Some(name),
+        volume: None,
+        operation: None,
+    }
+}
+
+fn volume_task(state: &ClusterState, id: VolumeId, verb: &str, how: HealingTaskState, why: String) -> HealingTaskView {
+    let volume = state.volumes.get(&id);
+    let name = volume.map_or_else(|| id.to_string(), |it| it.name.clone());
+    let vm = volume.and_then(|it| state.vms.get(&it.user?)).map(|vm| vm.spec.name.clone());
+    HealingTaskView {
+        state: how,
+        what: format!("{verb} a replica of volume {name}"),
+        why,
+        vm,
+        volume: Some(name),
+        operation: None,
+    }
+}
+
+/// Rebuilds that need an operator, those with the same reason in one problem. The other blockers are problems already.
+fn blocked_rebuilds(state: &ClusterState, waiting: &BTreeMap<VolumeId, RebuildWait>) -> Vec<Problem> {
+    let mut by_reason = BTreeMap::<(String, &str), Vec<&str>>::new();
+    for (volume, wait) in waiting.iter().filter_map(|(id, wait)| Some((state.volumes.get(id)?, wait))) {
+        let RebuildWait::Blocked(blocker) = wait else { continue };
+        let todo = match blocker {
+            RebuildBlocker::NoPool(_) => {
+                "add a pool or a host, or free space, and the rebuild starts automatically; or accept fewer replicas with \
+                 `pollux volume replica remove` or `pollux volume set --replicas`"
+            }
+            RebuildBlocker::Mismatch => {
+                "remove the replica that is wrong, or run `pollux volume verify VOLUME --repair`"
+            }
+            RebuildBlocker::TooManyReplicas => {
+                "remove the lost replica: `pollux volume replica remove VOLUME NODE:POOL`"
+            }
+            RebuildBlocker::NoSource
+            | RebuildBlocker::NotCreated
+            | RebuildBlocker::WriterDown(_)
+            | RebuildBlocker::VmStarting => continue,
+        };
+        by_reason.entry((blocker.to_string(), todo)).or_default().push(&volume.name);
+    }
+    let problems = by_reason.into_iter().map(|((why, todo), names)| {
+        let what = format!("{} cannot get a new replica: {why}", format_names("volume", names.iter().copied()));
+        Problem::new(ProblemCode::RebuildBlocked, what, todo).volumes(names)
+    });
+    problems.collect()
+}
+
+/// The racks, each with the effects of its loss.
+pub(crate) fn racks(state: &ClusterState, down: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<RackView> {
+    let scheduler = std::cell::LazyCell::new(|| VmScheduler::new(state, down.clone()));
+    let describe = |risk| match risk {
+        RackRisk::Quorum => "the cluster loses its quorum".to_owned(),
+        RackRisk::Storm => "more than a third of the nodes fail together, which suspends healing".to_owned(),
+        RackRisk::Volumes(ids) => {
+            let names = ids.iter().filter_map(|id| state.volumes.get(id)).map(|it| it.name.as_str());
+            format!("all replicas of {} are lost", format_names("volume", names))
+        }
+        RackRisk::Vms(vms) => {
+            let names = vms.iter().filter_map(|(id, _)| state.vms.get(id)).map(|it| it.spec.name.as_str());
+            format!("{} cannot restart ({})", format_names("VM", names), vms.first().map_or("", |(_, why)| why))
+        }
+    };
+    let views = state.racks().into_iter().map(|(name, nodes)| RackView {
+        name: name.into(),
+        risks: scheduler.rack_risks(&nodes, voters).into_iter().map(describe).collect(),
+        nodes: nodes.into_iter().map(|node| state.node_name(node)).collect(),
+    });
+    views.collect()
+}
+
+/// Risks that the cluster does not remove by itself.
+pub(crate) fn notes(state: &ClusterState, down: &BTreeSet<NodeId>) -> Vec<String> {
+    let is_mirrored = |volume: &Volume| state.wanted_replicas(volume) > 1;
+    let is_unset = state.level >= HEALING_SINCE && state.settings.rebuild == RebuildPolicy::Unset;
+    let unset = (is_unset && state.volumes.values().any(is_mirrored)).then(|| {
+        "lost replicas are not rebuilt automatically. Turn that on with `pollux cluster set --rebuild-after 10m`, or \
+         dismiss this note with `--rebuild-after off`"
+            .to_owned()
+    });
+    let copies = |it: &Volume| {
+        it.set.iter().filter_map(|id| state.node_of_replica(it, *id)).filter(|node| !down.contains(node)).count()
+    };
+    let snapshots = state.volumes.values().filter_map(|it| Some((it, state.volumes.get(&it.snapshot.as_ref()?.of)?)));
+    let exposed: BTreeSet<&str> =
+        snapshots.filter(|(it, of)| copies(it) == 1 && copies(of) > 1).map(|(_, of)| of.name.as_str()).collect();
+    let exposed = (!exposed.is_empty()).then(|| {
+        let volumes = format_names("volume", exposed);
+        format!("snapshots of {volumes} have only one copy, because snapshots are not rebuilt. Export those that matter (`pollux volume export`), or take new ones")
+    });
+    unset.into_iter().chain(exposed).collect()
+}

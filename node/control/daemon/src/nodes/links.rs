@@ -1,0 +1,160 @@
+//! Additional network links: their API, their configuration in the endpoint, and their problems.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{SocketAddr, UdpSocket},
+    time::Duration,
+};
+
+use pollux_api::{AddNodeLink, ApiError, ErrorCode, LinkTraffic, NodeLinkView, Problem, ProblemCode};
+use pollux_link::NodeAddresses;
+use pollux_state::{
+    ClusterState, Command,
+    id::NodeId,
+    node::{LINKS_MAX, LinkPurpose, Node, NodeLink},
+};
+use pollux_wire::rpc_error_codes::RemoteError;
+
+use crate::{
+    api_helpers::{DaemonApiService, DownNodes, dry_run_commands},
+    daemon_context::DaemonContext,
+    name_list_format::format_names,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// Interval between attempts to bind an address that is taken.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+const PURPOSES: [(LinkTraffic, LinkPurpose); 4] = [
+    (LinkTraffic::Consensus, LinkPurpose::Consensus),
+    (LinkTraffic::Storage, LinkPurpose::Storage),
+    (LinkTraffic::Migration, LinkPurpose::Migration),
+    (LinkTraffic::Lockstep, LinkPurpose::Lockstep),
+];
+
+/// Keeps the endpoint's links as the log has them.
+pub(crate) async fn configure(daemon: &DaemonContext) {
+    let (mut applied, mut configured) = (daemon.consensus.watch(), BTreeMap::new());
+    loop {
+        let state = applied.borrow_and_update().state.clone();
+        let addresses = |node: &Node| (node.id, NodeAddresses { main: node.address, links: node.links.clone() });
+        let nodes: BTreeMap<NodeId, NodeAddresses> = state.nodes.values().map(addresses).collect();
+        if nodes != configured
+            && let Err(error) = daemon.endpoint.set_links(&nodes)
+        {
+            tracing::warn!(%error, "a link cannot be used");
+            configured.clear();
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+        configured = nodes;
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Checks that this host has the address, and that its port is free.
+pub(crate) fn check_local_address(address: SocketAddr) -> io::Result<()> {
+    UdpSocket::bind(address).map(drop)
+}
+
+pub(crate) fn views(node: &Node) -> Vec<NodeLinkView> {
+    let view = |(number, link): (&u8, &NodeLink)| NodeLinkView {
+        number: *number,
+        address: link.address.to_string(),
+        traffic: PURPOSES.iter().filter(|(_, it)| link.purposes.contains(it)).map(|(it, _)| *it).collect(),
+    };
+    node.links.iter().map(view).collect()
+}
+
+impl DaemonApiService {
+    /// The entry that adds a link, or changes the one with that address.
+    pub(crate) async fn link_command(
+        &self,
+        state: &ClusterState,
+        node: &Node,
+        request: &AddNodeLink,
+    ) -> Result<Command, ApiError> {
+        let (name, text) = (&node.name, request.address.trim());
+        let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, node.address.port())));
+        let address =
+            address.map_err(|_| ApiError::invalid(format!("{text:?} is not an IP address, with or without a port")))?;
+        let known = node.links.iter().find(|(_, it)| it.address == address).map(|(number, _)| *number);
+        let number =
+            request.number.or(known).or_else(|| (1..LINKS_MAX).find(|it| !node.links.contains_key(it))).ok_or_else(
+                || ApiError::new(ErrorCode::LimitExceeded, format!("{name} has {LINKS_MAX} links already")).node(name),
+            )?;
+        if let Some(other) = node.links.get(&number).filter(|it| it.address != address) {
+            let todo = format!("choose another number, or remove it first: `pollux node link remove {name} {number}`");
+            return Err(ApiError::new(
+                ErrorCode::AlreadyExists,
+                format!("{name} has link {number} at {}", other.address),
+            )
+            .node(name)
+            .todo(todo));
+        }
+        let purposes = PURPOSES.iter().filter(|(it, _)| request.traffic.contains(it)).map(|(_, it)| *it).collect();
+        let command = Command::SetLink { node: node.id, number, link: Some(NodeLink { address, purposes }) };
+        dry_run_commands(&self.0, state, [&command])?;
+        let checked = if known.is_some() {
+            Some(Ok(()))
+        } else {
+            rpc_client::query(&self.0, node.id, ask::CheckAddress(address)).await
+        };
+        match checked {
+            Some(Ok(())) => Ok(command),
+            Some(Err(RemoteError(why))) => Err(ApiError::invalid(format!("{name} cannot listen on {address}: {why}"))
+                .node(name)
+                .todo("configure that address on the host first; see `ip address` there")),
+            None => Err(ApiError::new(ErrorCode::NodeUnreachable, format!("{name} does not respond")).node(name)),
+        }
+    }
+}
+
+/// The problems of links. `failed` has the reporting node, the peer and the link. The node with the most failed peers
+/// is blamed first, so that one loose cable is one problem.
+pub(crate) fn problems(
+    state: &ClusterState,
+    down: &DownNodes,
+    failed: impl Iterator<Item = (NodeId, NodeId, u8)>,
+) -> Vec<Problem> {
+    let mut edges: BTreeSet<(u8, NodeId, NodeId)> = failed
+        .filter(|(_, peer, _)| !down.contains(peer))
+        .flat_map(|(node, peer, link)| [(link, node, peer), (link, peer, node)])
+        .collect();
+    let mut problems = Vec::new();
+    loop {
+        let mut peers = BTreeMap::<(u8, NodeId), Vec<&str>>::new();
+        edges
+            .iter()
+            .for_each(|(link, node, peer)| peers.entry((*link, *node)).or_default().extend(state.name_of(*peer)));
+        let Some(((link, id), peers)) = peers.into_iter().rev().max_by_key(|(_, peers)| peers.len()) else {
+            return problems;
+        };
+        edges.retain(|(other, node, peer)| *other != link || (*node != id && *peer != id));
+        let Some(node) = state.nodes.get(&id) else { continue };
+        let address = node.links.get(&link).map_or(node.address, |it| it.address);
+        let what = format!(
+            "link {link} of node {} ({address}) does not reach {}; its traffic uses another link",
+            node.name,
+            format_names("node", peers)
+        );
+        let todo = "check its cable, NIC, switch port and firewall; the traffic returns automatically";
+        problems.push(Problem::new(ProblemCode::LinkDown, what, todo).nodes([&node.name]));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_states::three_nodes;
+
+    #[test]
+    fn one_cable_is_one_problem() {
+        let failed = [(1, 2), (2, 1), (3, 2)].map(|(node, peer)| (NodeId(node), NodeId(peer), 0));
+        let found = problems(&three_nodes(), &DownNodes::new(), failed.into_iter());
+        assert_eq!(Vec::from_iter(found.iter().map(|it| &it.subjects.nodes)), [&["n2"]], "{found:?}");
+    }
+}

@@ -1,0 +1,77 @@
+//! Reports the loss of the quorum, which no leader can.
+//!
+//! Among the nodes that still reach each other, the one with the lowest number sends the message, and later the one
+//! that says that the quorum is back.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures::future::join_all;
+use pollux_api::{NotificationItem, NotificationKind};
+use pollux_notify::message;
+use pollux_state::ClusterState;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    api_helpers::DaemonApiService,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// Interval between checks, and between attempts after a failed delivery.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The time without a leader that is worth a message: much longer than an election.
+const ALERT_AFTER: Duration = Duration::from_secs(15);
+
+pub(super) async fn run(api: &DaemonApiService) {
+    let (started, mut alerted) = (Instant::now(), BTreeSet::<String>::new());
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let state = api.applied();
+        let channels = &state.notifications.channels;
+        alerted.retain(|name| channels.contains_key(name));
+        // The leader reports a node that cannot write its log.
+        if channels.is_empty() || api.consensus().status().failure.is_some() {
+            continue;
+        }
+        let is_lost = api.consensus().since_leader_contact().unwrap_or_else(|| started.elapsed()) >= ALERT_AFTER;
+        let due: Vec<_> = channels.iter().filter(|(name, _)| alerted.contains(*name) != is_lost).collect();
+        if due.is_empty() || (is_lost && !is_spokesman(api, &state).await) {
+            continue;
+        }
+        let item = alert(api, is_lost);
+        let results = join_all(due.iter().map(|(_, channel)| api.send(&channel.target, vec![item.clone()]))).await;
+        for ((name, _), result) in due.iter().zip(&results) {
+            match result {
+                Ok(()) if is_lost => drop(alerted.insert((*name).clone())),
+                Ok(()) => drop(alerted.remove(*name)),
+                Err(error) => tracing::warn!(channel = name, %error, "cannot deliver a notification"),
+            }
+        }
+        if results.iter().any(Result::is_err) {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// True if no node with a lower number responds.
+async fn is_spokesman(api: &DaemonApiService, state: &ClusterState) -> bool {
+    let lower = state.nodes.range(..api.0.identity.node());
+    join_all(lower.map(|(node, _)| rpc_client::query(&api.0, *node, ask::RejectedRequests)))
+        .await
+        .iter()
+        .all(Option::is_none)
+}
+
+fn alert(api: &DaemonApiService, is_lost: bool) -> NotificationItem {
+    let node = api.0.identity.name();
+    let (kind, text) = if is_lost {
+        let todo = "see `pollux cluster status` on several nodes: unless the others have a quorum, nothing heals";
+        (
+            NotificationKind::Problem,
+            format!("problem: node {node} has no contact with a majority of the voters. To do: {todo}"),
+        )
+    } else {
+        (NotificationKind::Resolved, format!("resolved: node {node} has contact with a majority of the voters again"))
+    };
+    NotificationItem { problem: Some(format!("no_quorum/{node}")), ..message::item(kind, api.0.wall.now(), text) }
+}

@@ -1,0 +1,235 @@
+//! Keeps each import and export in the log until it has ended, so that the next daemon can run it again.
+//!
+//! A job restarts from the beginning. Its file may have changed in between, and a resumed copy would mix two versions.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_api::{
+    ApiError, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportVm, ImportVolume, InstallVm, TransferKind,
+    UserView,
+};
+use pollux_http::caller::{self, run_as, with_caller};
+use pollux_state::{Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::{blocking, export_file, finish_transfer};
+use crate::{
+    api_helpers::{DaemonApiService, propose},
+    jobs::{TransferProgress, display_paths},
+};
+
+/// Interval between attempts to commit the start or the end of a job.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a restarted job waits for its pools.
+const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What a user asked for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::storage) enum TransferRequest {
+    Import(String, ImportVolume),
+    Export(String, ExportVolume),
+    VmFromImage(Box<ImportVm>),
+    VmFromIso(Box<InstallVm>),
+}
+
+/// The request of a [`NodeJob`]. Later versions must be able to read it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct JobRecord {
+    /// Its number on its node. This and its start time identify it to a waiting client.
+    number: u64,
+    started: UnixMs,
+    user: Option<UserView>,
+    request: TransferRequest,
+}
+
+/// A job whose request is being validated.
+pub(super) enum PendingJob {
+    New(TransferRequest),
+    Restarted(OpId, TransferProgress),
+}
+
+impl JobRecord {
+    fn of(job: &NodeJob) -> Option<Self> {
+        serde_json::from_str(&job.request).ok()
+    }
+
+    /// Its view before anything is copied.
+    fn view(&self) -> ImportExportJobView {
+        let (kind, volume, is_vm, path) = match &self.request {
+            TransferRequest::Import(name, it) => (TransferKind::Import, name, false, it.path.clone()),
+            TransferRequest::Export(name, it) => (TransferKind::Export, name, false, it.path.clone()),
+            TransferRequest::VmFromImage(it) => (TransferKind::Import, &it.vm.name, true, it.image.path.clone()),
+            TransferRequest::VmFromIso(it) => (TransferKind::Import, &it.vm.name, true, it.discs.join(", ")),
+        };
+        ImportExportJobView {
+            id: self.number,
+            kind,
+            volume: volume.clone(),
+            vm: is_vm.then(|| volume.clone()),
+            path: display_paths(&path),
+            phase: "preparing".to_owned(),
+            read_bytes: 0,
+            total_bytes: 0,
+            written_bytes: 0,
+            started: self.started,
+            error: None,
+        }
+    }
+}
+
+fn title(view: &ImportExportJobView) -> String {
+    match (&view.vm, view.kind) {
+        (Some(vm), _) => format!("the creation of VM {vm} from {}", view.path),
+        (None, TransferKind::Import) => format!("the import of volume {} from {}", view.volume, view.path),
+        (None, TransferKind::Export) => format!("the export of volume {} to {}", view.volume, view.path),
+    }
+}
+
+impl DaemonApiService {
+    /// Validates a request, and starts its job.
+    pub(in crate::storage) async fn start_transfer(
+        &self,
+        request: TransferRequest,
+    ) -> Result<ImportExportJobView, ApiError> {
+        self.validate_and_launch(request.clone(), PendingJob::New(request)).await
+    }
+
+    async fn validate_and_launch(
+        &self,
+        request: TransferRequest,
+        job: PendingJob,
+    ) -> Result<ImportExportJobView, ApiError> {
+        let (paths, started) = match request {
+            TransferRequest::Export(name, it) => (Vec::new(), Box::pin(self.export(&name, it, job)).await),
+            TransferRequest::Import(name, it) => {
+                let paths = [&it.path].into_iter().chain(&it.changes).cloned().collect();
+                (paths, Box::pin(self.import(&name, it, job)).await)
+            }
+            TransferRequest::VmFromImage(it) => {
+                let paths = [&it.image.path].into_iter().chain(&it.seed).cloned().collect();
+                (paths, Box::pin(self.create_from_image(*it, job)).await)
+            }
+            TransferRequest::VmFromIso(it) => (it.discs.clone(), Box::pin(self.create_with_installer(*it, job)).await),
+        };
+        self.0.uploads.discard_on_error(paths, started).await
+    }
+
+    /// Records a validated job, and runs `work` in the background.
+    pub(super) async fn launch<F: Future<Output = Result<(), ApiError>> + Send + 'static>(
+        &self,
+        job: PendingJob,
+        total_bytes: u64,
+        work: impl FnOnce(Self, TransferProgress) -> F + Send + 'static,
+    ) -> Result<ImportExportJobView, ApiError> {
+        let worker = self.worker()?;
+        let (id, reporter, start) = match job {
+            PendingJob::Restarted(id, reporter) => (Some(id), reporter, None),
+            PendingJob::New(request) => {
+                let mut record = JobRecord { number: 0, started: self.0.wall.now(), user: caller::current(), request };
+                let in_log = self.own_jobs().iter().filter_map(|(_, job)| JobRecord::of(job)).map(|it| it.number).max();
+                let reporter = self.0.transfers.begin(record.view(), in_log.unwrap_or_default())?;
+                record.number = reporter.borrow().id;
+                // Other jobs run all the same, and end with this daemon.
+                let has_jobs = self.applied().level >= HEALING_SINCE;
+                let request = serde_json::to_string(&record).ok().filter(|it| has_jobs && it.len() <= JOB_REQUEST_MAX);
+                let start = request.map(|request| (title(&record.view()), request));
+                (start.is_some().then(|| self.0.minter().next_id()), reporter, start)
+            }
+        };
+        reporter.send_modify(|view| view.total_bytes = total_bytes);
+        let (view, api) = (reporter.borrow().clone(), Self(Arc::clone(&self.0)));
+        let (recorded, is_recorded) = tokio::sync::oneshot::channel();
+        // In the task, so that a client that disconnects cannot leave a recorded job that nobody runs.
+        worker.spawn_task(with_caller(async move {
+            let mut result = match id.zip(start) {
+                Some((id, (title, request))) => api.record_start(id, title, request).await,
+                None => Ok(()),
+            };
+            // The client may be gone.
+            let _ = recorded.send(result.clone());
+            if result.is_ok() {
+                result = Box::pin(work(Self(Arc::clone(&api.0)), reporter.clone())).await;
+            }
+            api.finish_job(id, &reporter, result).await;
+        }));
+        is_recorded.await.map_err(|_| ApiError::internal("the daemon is stopping"))?.map(|()| view)
+    }
+
+    async fn record_start(&self, job: OpId, title: String, request: String) -> Result<(), ApiError> {
+        let incarnation =
+            self.applied().nodes.get(&self.0.identity.node()).map(|it| it.incarnation).unwrap_or_default();
+        let command = Command::StartJob { job, incarnation, title, request };
+        propose(&self.0, self.0.minter().next_id(), command).await.map(drop)
+    }
+
+    /// Clients learn the result after the log, if that has a quorum: a job that they saw end must not run again.
+    async fn finish_job(&self, id: Option<OpId>, reporter: &TransferProgress, result: Result<(), ApiError>) {
+        let failure = result.as_ref().err().map(|error| error.message.clone());
+        let record_end = async || {
+            let Some(job) = id else { return true };
+            propose(&self.0, self.0.minter().next_id(), Command::EndJob { job, failure: failure.clone() }).await.is_ok()
+        };
+        let mut is_recorded = record_end().await;
+        finish_transfer(reporter, result);
+        while !is_recorded {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            is_recorded = record_end().await;
+        }
+    }
+
+    fn own_jobs(&self) -> Vec<(OpId, NodeJob)> {
+        let state = self.applied();
+        let own = state.jobs.iter().filter(|(_, job)| job.owner.node == self.0.identity.node());
+        own.map(|(id, job)| (*id, job.clone())).collect()
+    }
+
+    /// A job of this daemon, or one that it is about to restart.
+    pub(in crate::storage) fn find_transfer(&self, number: u64) -> Option<ImportExportJobView> {
+        let in_log = || self.own_jobs().iter().filter_map(|(_, job)| JobRecord::of(job)).find(|it| it.number == number);
+        self.0.transfers.find(number).or_else(|| in_log().map(|record| record.view()))
+    }
+
+    /// Runs the jobs that earlier daemons left unfinished. Their volumes must have been deleted.
+    pub(crate) async fn restart_transfers(&self) {
+        let left = self.own_jobs().into_iter().filter(|(_, job)| !self.applied().is_current(job.owner));
+        futures::future::join_all(left.map(|(id, job)| self.restart_transfer(id, job))).await;
+    }
+
+    async fn restart_transfer(&self, id: OpId, job: NodeJob) {
+        let Some(record) = JobRecord::of(&job) else {
+            let end = Command::EndJob { job: id, failure: Some("this version cannot read its request".to_owned()) };
+            // Otherwise the next daemon tries again.
+            return drop(propose(&self.0, self.0.minter().next_id(), end).await);
+        };
+        let reporter = self.0.transfers.adopt(record.view());
+        let restart = async {
+            while let Err(error) = self.record_start(id, job.title.clone(), job.request.clone()).await {
+                if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Unknown) {
+                    return Err(error);
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            if let TransferRequest::Export(_, ExportVolume { path, .. }) = record.request.clone() {
+                blocking(move || export_file::remove_partial(path.as_ref())).await?;
+            }
+            // Pools and peers need a moment after a start.
+            let deadline = tokio::time::Instant::now() + AVAILABLE_TIMEOUT;
+            loop {
+                let job = PendingJob::Restarted(id, reporter.clone());
+                match self.validate_and_launch(record.request.clone(), job).await {
+                    Err(error) if is_transient(&error) && tokio::time::Instant::now() < deadline => {
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                    }
+                    result => return result,
+                }
+            }
+        };
+        if let Err(error) = run_as(record.user.clone(), Box::pin(restart)).await {
+            self.finish_job(Some(id), &reporter, Err(error)).await;
+        }
+    }
+}
+
+fn is_transient(error: &ApiError) -> bool {
+    error.kind == ErrorKind::Unavailable || error.code == ErrorCode::PoolUnavailable
+}

@@ -1,0 +1,300 @@
+//! Plans live migrations that restore affinity rules, and even out the hosts' memory and CPU load.
+//!
+//! A migration for load must narrow the gap between its two hosts in one resource by a threshold, and lower the sum of
+//! the squares of all shares. That sum cannot fall for ever, so balancing comes to rest.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
+use core::cmp::Reverse;
+
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, VmId},
+    node::Node,
+    placement::{PlacementBlockerKind, VmScheduler, capacity_mib, needed_mib},
+    vm::{DesiredVmState, Vm, VmOwnershipPhase},
+};
+
+use crate::{Observations, evacuation::is_backing_off};
+
+/// The narrowing of a gap that is worth a migration, in percentage points.
+const GAIN_MIN: u64 = 10;
+/// The narrowing that is worth starting by itself. The difference keeps automatic balancing from starting again and
+/// again.
+const AUTO_START_GAIN_MIN: u64 = 20;
+/// An automatic migration must gain one more percentage point for so many bytes that it copies.
+const BYTES_PER_POINT: u64 = 16 << 30;
+/// Below this CPU load, in percent, guests hardly wait for each other.
+const CPU_CONTENTION_PERCENT: u64 = 50;
+
+/// Measured CPU load, in thousandths of a CPU.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CpuLoad {
+    /// The load of each VM.
+    pub vms: BTreeMap<VmId, u64>,
+    /// The load of everything else on each host.
+    pub hosts: BTreeMap<NodeId, u64>,
+}
+
+/// Who wants the plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BalanceMode {
+    /// A user.
+    Requested,
+    /// The cluster, to decide whether to start balancing.
+    AutoStart,
+    /// The cluster, which has started.
+    Auto,
+}
+
+/// One planned migration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BalanceStep {
+    /// The VM.
+    pub vm: VmId,
+    /// The source node.
+    pub from: NodeId,
+    /// The target node.
+    pub to: NodeId,
+    /// The reason, as a sentence.
+    pub why: String,
+}
+
+/// Plans migrations one after the other. No VM migrates twice.
+pub struct Balancer<'a> {
+    state: &'a ClusterState,
+    seen: &'a Observations,
+    load: &'a CpuLoad,
+    mode: BalanceMode,
+    scheduler: VmScheduler<'a>,
+    /// The allocated memory in MiB, and the CPU load, of each healthy host.
+    usage: BTreeMap<NodeId, [u64; 2]>,
+    /// VMs that stay where they are.
+    pub pinned: BTreeSet<VmId>,
+    /// Nodes that get no VMs.
+    pub avoided: BTreeSet<NodeId>,
+    /// Migrations that were refused.
+    pub refused: BTreeSet<(VmId, NodeId)>,
+}
+
+impl<'a> Balancer<'a> {
+    /// A balancer for this state. Migrations in progress count as done.
+    #[must_use]
+    pub fn new(state: &'a ClusterState, seen: &'a Observations, load: &'a CpuLoad, mode: BalanceMode) -> Self {
+        let scheduler = VmScheduler::new(state, seen.down());
+        let healthy = state.hosts().filter(|node| seen.is_healthy(node.id));
+        let idle = |node: &Node| (node.id, [0, load.hosts.get(&node.id).copied().unwrap_or_default()]);
+        let mut usage: BTreeMap<NodeId, [u64; 2]> = healthy.map(idle).collect();
+        for vm in state.vms.values().filter(|vm| vm.desired == DesiredVmState::Running || vm.phase.owner().is_some()) {
+            let source = scheduler.location(vm.id);
+            let host = scheduler.destination(vm.id).or(source);
+            let secondary = vm.pair.as_ref().map(|pair| pair.secondary.node);
+            let secondary = if secondary == host { source } else { secondary };
+            for (node, cpu) in [(host, load.vms.get(&vm.id).copied().unwrap_or_default()), (secondary, 0)] {
+                if let Some([memory, busy]) = node.and_then(|node| usage.get_mut(&node)) {
+                    *memory += needed_mib(&vm.spec);
+                    *busy += cpu;
+                }
+            }
+        }
+        let (pinned, avoided, refused) = Default::default();
+        Self { state, seen, load, mode, scheduler, usage, pinned, avoided, refused }
+    }
+
+    fn movable_vms(&self) -> impl Iterator<Item = (&'a Vm, &'a Node)> {
+        self.state.vms.values().filter_map(|vm| {
+            let VmOwnershipPhase::Running { owner } = vm.phase else { return None };
+            let host = self
+                .state
+                .nodes
+                .get(&owner.node)
+                .filter(|node| node.drain.is_none() && self.usage.contains_key(&node.id))?;
+            let is_free = vm.desired == DesiredVmState::Running && self.scheduler.destination(vm.id).is_none();
+            (is_free && !self.pinned.contains(&vm.id)).then_some((vm, host))
+        })
+    }
+
+    /// A migration after which a VM keeps its affinity rules again.
+    fn affinity_step(&self) -> Option<BalanceStep> {
+        use PlacementBlockerKind::{Affinity, Apart, Label, Together};
+        self.movable_vms().find_map(|(vm, host)| {
+            let blockers = self.scheduler.blockers(vm.into(), host).into_iter();
+            let mut violations = blockers.filter(|it| [Affinity, Label, Apart, Together].contains(&it.kind));
+            let conflicts = self.scheduler.rack_conflicts(vm.into(), host);
+            let (why, conflicts_max) = match violations.next() {
+                Some(violation) => (violation.message, usize::MAX),
+                None if vm.placement.apart_from.is_empty() => return None,
+                None => ("it shares its rack with a VM that it must run apart from".into(), conflicts.checked_sub(1)?),
+            };
+            let ranked = self.scheduler.ranked_live(vm, host.id).into_iter().filter_map(|to| self.state.nodes.get(&to));
+            let to = ranked.into_iter().find(|to| self.is_acceptable(vm, to, conflicts_max))?;
+            Some(BalanceStep { vm: vm.id, from: host.id, to: to.id, why })
+        })
+    }
+
+    /// The migration that evens the load out most.
+    fn load_step(&self) -> Option<BalanceStep> {
+        let targets = || self.usage.keys().filter_map(|node| self.state.nodes.get(node));
+        let moves = self.movable_vms().flat_map(|(vm, from)| targets().map(move |to| (vm, from, to)));
+        let mut useful: Vec<_> =
+            moves.filter_map(|(vm, from, to)| Some((self.gain(vm, from, to)?, vm, from, to))).collect();
+        let copies_volumes = |vm: &Vm, to: &Node| self.state.unsynced_volume_on(&vm.spec, to.id).is_some();
+        useful.sort_by_cached_key(|((gain, _), vm, _, to)| (copies_volumes(vm, to), Reverse(*gain), vm.id, to.id));
+        let ((_, resource), vm, from, to) = useful.into_iter().find(|(_, vm, from, to)| {
+            self.scheduler.blockers((*vm).into(), to).is_empty()
+                && self.scheduler.live_blockers(vm, from.id, to.id).is_empty()
+                && self.is_acceptable(vm, to, self.scheduler.rack_conflicts((*vm).into(), from))
+        })?;
+        let [here, there] = [from, to].map(|node| self.shares(node, [0; 2], [0; 2])[resource]);
+        let what = ["memory allocation", "CPU load"][resource];
+        let why = format!("the {what} is {here} % on {} and {there} % on {}", from.name, to.name);
+        Some(BalanceStep { vm: vm.id, from: from.id, to: to.id, why })
+    }
+
+    /// The fall in the sum of squares, and the resource that justifies the migration; `None` if it is not worth it.
+    fn gain(&self, vm: &Vm, from: &Node, to: &Node) -> Option<(u64, usize)> {
+        let moved = self.demand(vm, to.id);
+        let before = [self.shares(from, [0; 2], [0; 2]), self.shares(to, [0; 2], [0; 2])];
+        let after = [self.shares(from, [0; 2], moved), self.shares(to, moved, [0; 2])];
+        let narrowing =
+            |at: usize| before[0][at].saturating_sub(before[1][at]).saturating_sub(after[0][at].abs_diff(after[1][at]));
+        let cpu = if before[0][1] >= CPU_CONTENTION_PERCENT { narrowing(1) } else { 0 };
+        let (narrowed, resource) = (narrowing(0), 0).max((cpu, 1));
+        if from.id == to.id || narrowed < GAIN_MIN || narrowed < self.threshold(vm, to.id) {
+            return None;
+        }
+        let squares = |shares: [[u64; 2]; 2]| shares.as_flattened().iter().map(|share| share * share).sum::<u64>();
+        squares(before).checked_sub(squares(after)).filter(|gain| *gain > 0).map(|gain| (gain, resource))
+    }
+
+    fn threshold(&self, vm: &Vm, to: NodeId) -> u64 {
+        let base = match self.mode {
+            BalanceMode::Requested => return GAIN_MIN,
+            BalanceMode::AutoStart => AUTO_START_GAIN_MIN,
+            BalanceMode::Auto => GAIN_MIN,
+        };
+        let volumes = vm.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
+        let copied = volumes.filter(|it| it.set.iter().all(|id| self.state.node_of_replica(it, *id) != Some(to)));
+        base + (copied.map(|it| it.size).sum::<u64>() + (self.demand(vm, to)[0] << 20)) / BYTES_PER_POINT
+    }
+
+    /// The memory and the CPU load that would move with a VM. A secondary has the memory already.
+    fn demand(&self, vm: &Vm, to: NodeId) -> [u64; 2] {
+        let memory = if vm.has_copy_on(to) { 0 } else { needed_mib(&vm.spec) };
+        [memory, self.load.vms.get(&vm.id).copied().unwrap_or_default()]
+    }
+
+    /// A host's memory allocation and CPU load in percent, with some added and some removed.
+    fn shares(&self, node: &Node, added: [u64; 2], removed: [u64; 2]) -> [u64; 2] {
+        let used = self.usage.get(&node.id).copied().unwrap_or_default();
+        let capacity = [capacity_mib(node), 1_000 * u64::from(node.facts.processors)];
+        [0, 1].map(|at| {
+            (100 * (used[at] + added[at]).saturating_sub(removed[at])).checked_div(capacity[at]).unwrap_or_default()
+        })
+    }
+
+    /// True if the VM would lose neither its network, nor its protection, nor its spread over racks.
+    fn is_acceptable(&self, vm: &Vm, to: &Node, rack_conflicts_max: usize) -> bool {
+        self.usage.contains_key(&to.id)
+            && !self.avoided.contains(&to.id)
+            && !self.refused.contains(&(vm.id, to.id))
+            && to.lost_uplink_of(&vm.spec).is_none()
+            && (!vm.has_synced_secondary() || self.state.stays_protected(vm, to.id))
+            && self.scheduler.rack_conflicts(vm.into(), to) <= rack_conflicts_max
+            && (self.mode == BalanceMode::Requested || !is_backing_off(self.state, self.seen, vm))
+    }
+}
+
+impl Iterator for Balancer<'_> {
+    type Item = BalanceStep;
+
+    fn next(&mut self) -> Option<BalanceStep> {
+        let step = self.affinity_step().or_else(|| self.load_step())?;
+        let vm = self.state.vms.get(&step.vm)?;
+        let moved = self.demand(vm, step.to);
+        for at in 0..moved.len() {
+            self.usage.entry(step.from).and_modify(|used| used[at] = used[at].saturating_sub(moved[at]));
+            self.usage.entry(step.to).and_modify(|used| used[at] += moved[at]);
+        }
+        self.scheduler.assign(vm, step.to);
+        self.pinned.insert(vm.id);
+        Some(step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_state::vm::Protection;
+
+    use super::*;
+    use crate::test_cluster::{TestCluster, node};
+
+    /// Plans migrations, and carries them out.
+    fn balance(cluster: &mut TestCluster, load: &CpuLoad, mode: BalanceMode) -> Vec<BalanceStep> {
+        let steps: Vec<BalanceStep> = Balancer::new(&cluster.state, &cluster.seen, load, mode).collect();
+        steps.iter().for_each(|step| cluster.relocate(step.vm, step.to));
+        steps
+    }
+
+    fn with_vms(hosts: u64, on: &[u64]) -> (TestCluster, Vec<VmId>) {
+        let mut cluster = TestCluster::new(hosts);
+        let vms = on.iter().map(|host| cluster.run_vm(*host, &[], Protection::None)).collect();
+        (cluster, vms)
+    }
+
+    #[test]
+    fn memory_is_spread_and_then_stays() {
+        let (mut cluster, _) = with_vms(3, &[1; 6]);
+        let steps = balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested);
+        assert_eq!(steps.len(), 4, "two stay: {steps:?}");
+        assert_eq!(steps[0].why, "the memory allocation is 82 % on n1 and 0 % on n2");
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested), []);
+    }
+
+    #[test]
+    fn busy_vms_are_separated_only_under_contention() {
+        let (mut cluster, vms) = with_vms(2, &[1, 1, 2, 2]);
+        let load = |each| CpuLoad { vms: [(vms[0], each), (vms[1], each)].into(), ..CpuLoad::default() };
+        assert_eq!(balance(&mut cluster, &load(900), BalanceMode::Requested), []);
+        let steps = balance(&mut cluster, &load(1_900), BalanceMode::Requested);
+        let moved: Vec<_> = steps.iter().map(|step| (step.vm, step.to)).collect();
+        assert_eq!(moved, [(vms[0], node(2)), (vms[2], node(1))], "an idle VM makes room: {steps:?}");
+        assert_eq!(balance(&mut cluster, &load(1_900), BalanceMode::Requested), []);
+    }
+
+    #[test]
+    fn automatic_migration_must_be_worth_its_copy() {
+        let mut cluster = TestCluster::new(2);
+        for _ in 0..2 {
+            let data = cluster.add_volume(&[1]);
+            cluster.state.volumes.get_mut(&data).unwrap().size = 1 << 40;
+            cluster.run_vm(1, &[data], Protection::None);
+        }
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::AutoStart), []);
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested).len(), 1);
+    }
+
+    #[test]
+    fn violated_affinity_rules_are_restored() {
+        let (mut cluster, vms) = with_vms(3, &[1, 2, 3]);
+        cluster.state.vms.get_mut(&vms[0]).unwrap().placement.together_with = [vms[1]].into();
+        let steps = balance(&mut cluster, &CpuLoad::default(), BalanceMode::AutoStart);
+        assert_eq!(steps.iter().map(|step| (step.vm, step.to)).collect::<Vec<_>>(), [(vms[0], node(2))]);
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested), []);
+    }
+
+    #[test]
+    fn incompatible_and_cut_off_hosts_get_nothing() {
+        let (mut cluster, _) = with_vms(3, &[1; 6]);
+        for (id, vendor) in [(1, "GenuineIntel"), (2, "AuthenticAMD")] {
+            let facts = &mut cluster.state.nodes.get_mut(&node(id)).unwrap().facts;
+            *facts = facts.clone().with_cpu(vendor, "6-85-7", &[]);
+        }
+        cluster.state.nodes.get_mut(&node(3)).unwrap().lost_uplinks = ["br0".into()].into();
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested), []);
+    }
+}

@@ -1,0 +1,48 @@
+//! Keeps the cluster's CA key on two nodes, so that a host can still join after one of them has died.
+
+use pollux_state::{
+    ClusterState, UnixMs,
+    id::{Incarnation, NodeId},
+    node::Node,
+};
+
+/// The node that should send its key now, and the node that should get it. The key is treated like a replica: it is
+/// not copied while rebuilds are off or healing is suspended, and a holder that is down gets the same time to return.
+#[must_use]
+pub fn next_copy(state: &ClusterState, now: UnixMs) -> Option<(NodeId, NodeId)> {
+    let (delay_ms, availability) = (state.settings.rebuild_after_ms()?, &state.availability);
+    let is_lost =
+        |node: &Node| availability.down_since.get(&node.id).is_some_and(|at| now.saturating_sub(*at) >= delay_ms);
+    let is_up = |node: &&Node| !availability.down.contains(&node.id) && node.incarnation != Incarnation::default();
+    let mut holders = state.hosts().filter(|node| node.authority && !is_lost(node));
+    let (Some(only), None) = (holders.next().filter(is_up), holders.next()) else { return None };
+    let others = state.hosts().filter(is_up).filter(|node| !node.authority && node.drain.is_none());
+    let to = others.min_by_key(|node| (node.shares_rack_with(only), node.id))?;
+    state.suspension(&availability.down, now).is_none().then_some((only.id, to.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_state::{
+        Command,
+        settings::{REBUILD_AFTER_MS_DEFAULT, RebuildPolicy},
+    };
+
+    use super::*;
+    use crate::test_cluster::{TestCluster, node};
+
+    #[test]
+    fn key_is_copied_again_when_a_holder_stays_down() {
+        let mut cluster = TestCluster::new(4);
+        cluster.set_racks(&["a", "a", "b", "b"]);
+        let now = cluster.seen.now;
+        assert_eq!(next_copy(&cluster.state, now), Some((node(1), node(3))));
+        cluster.apply_by(node(3), Command::CaKeyStored {});
+        cluster.kill(1, 3_000);
+        assert_eq!(next_copy(&cluster.state, now), None);
+        assert_eq!(next_copy(&cluster.state, now + REBUILD_AFTER_MS_DEFAULT), Some((node(3), node(2))));
+
+        cluster.state.settings.rebuild = RebuildPolicy::Unset;
+        assert_eq!(next_copy(&cluster.state, now + REBUILD_AFTER_MS_DEFAULT), None);
+    }
+}

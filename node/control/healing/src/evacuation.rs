@@ -1,0 +1,191 @@
+//! Finds the protected VMs whose host is up but cannot serve them, and the hosts to which they can migrate.
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use core::cell::LazyCell;
+
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, VmId},
+    node::Node,
+    operation::{OperationKind, OperationResult},
+    placement::{VmScheduler, by_priority},
+    settings::REBUILD_AFTER_MS_DEFAULT,
+    vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase},
+};
+
+use crate::{CANCELLED_HOLD_MS, Observations};
+
+/// The delay after a failed migration, in milliseconds.
+const RETRY_MS: u64 = 30_000;
+
+/// A VM that should leave its host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Evacuation {
+    /// The VM.
+    pub vm: VmId,
+    /// Its host.
+    pub from: NodeId,
+    /// What the host lacks.
+    pub cause: EvacuationCause,
+    /// The same as a sentence.
+    pub why: String,
+    /// Suitable hosts, the best first.
+    pub targets: Vec<NodeId>,
+}
+
+/// What a host lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EvacuationCause {
+    /// The uplink of this bridge.
+    Uplink(String),
+    /// A disk for its log. The VM would not survive a restart of the daemon.
+    Log,
+    /// The pool that had the VM's data.
+    Pool,
+}
+
+/// The VMs that should migrate now, in order of priority. `failed_logs` are the nodes whose log has been failing for too
+/// long.
+#[must_use]
+pub fn plan(state: &ClusterState, seen: &Observations, failed_logs: &BTreeSet<NodeId>) -> Vec<Evacuation> {
+    let down = seen.down();
+    if state.suspension(&down, seen.now).is_some() {
+        return Vec::new();
+    }
+    let mut scheduler = LazyCell::new(|| VmScheduler::new(state, down.clone()));
+    let mut planned = Vec::new();
+    for vm in by_priority(state.vms.values().filter(|vm| vm.protection != Protection::None)) {
+        let Some(host) = settled_host(state, vm).filter(|host| !down.contains(&host.id)) else { continue };
+        let Some((cause, why)) = cause(state, seen, failed_logs, vm, host) else { continue };
+        if state.queued_migration(vm.id).is_some() || is_backing_off(state, seen, vm) {
+            continue;
+        }
+        let mut targets = scheduler.ranked_live(vm, host.id);
+        targets.retain(|to| seen.is_healthy(*to) && is_improvement(state, vm, host, *to, &cause));
+        if let Some(best) = targets.first() {
+            LazyCell::force_mut(&mut scheduler).assign(vm, *best);
+        }
+        planned.push(Evacuation { vm: vm.id, from: host.id, cause, why, targets });
+    }
+    planned
+}
+
+/// The host of a VM that is running, and neither stopping nor changing hosts.
+fn settled_host<'a>(state: &'a ClusterState, vm: &Vm) -> Option<&'a Node> {
+    let VmOwnershipPhase::Running { owner } = vm.display_phase() else { return None };
+    let is_settled = vm.effective_desired() == DesiredVmState::Running && vm.taken.is_none() && state.is_current(owner);
+    state.nodes.get(&owner.node).filter(|_| is_settled)
+}
+
+fn cause(
+    state: &ClusterState,
+    seen: &Observations,
+    failed_logs: &BTreeSet<NodeId>,
+    vm: &Vm,
+    host: &Node,
+) -> Option<(EvacuationCause, String)> {
+    let name = &host.name;
+    if let Some(bridge) = host.lost_uplink_of(&vm.spec) {
+        return Some((
+            EvacuationCause::Uplink(bridge.into()),
+            format!("{name} has lost the uplink of bridge {bridge}"),
+        ));
+    }
+    if failed_logs.contains(&host.id) {
+        return Some((EvacuationCause::Log, format!("{name} cannot write its log")));
+    }
+    let volume = state.unsynced_volume_on(&vm.spec, host.id)?;
+    // A user may have chosen remote storage, so there has to be evidence of a failure.
+    let was_rebuilt = state.operations.values().any(|it| {
+        matches!(it.kind, OperationKind::Rebuild { volume: id, from_node, .. } if (id, from_node) == (volume.id, Some(host.id)))
+            && it.ended.as_ref().is_some_and(|(at, result)| result.is_done() && *at >= vm.since)
+    });
+    let delay_ms = state.settings.rebuild_after_ms().unwrap_or(REBUILD_AFTER_MS_DEFAULT);
+    let has_failed = volume.replicas.iter().any(|(id, it)| {
+        it.failed.is_some()
+            && state.node_of_replica(volume, *id) == Some(host.id)
+            && it.degraded_since.is_some_and(|since| seen.now.saturating_sub(since) >= 2 * delay_ms)
+    });
+    let is_due = was_rebuilt || (has_failed && state.rebuild_of(volume.id).is_none());
+    is_due.then(|| (EvacuationCause::Pool, format!("{name} has lost its replica of volume {}", volume.name)))
+}
+
+/// True if the VM would be better off on `to`. Only a VM that nobody can reach gives up its secondary for that.
+fn is_improvement(state: &ClusterState, vm: &Vm, host: &Node, to: NodeId, cause: &EvacuationCause) -> bool {
+    let Some(target) = state.nodes.get(&to) else { return false };
+    let is_cut_off = |node: &Node, bridge: &String| node.lost_uplinks.contains(bridge);
+    let keeps_uplinks =
+        vm.spec.nics.iter().all(|nic| !is_cut_off(target, &nic.bridge) || is_cut_off(host, &nic.bridge));
+    let keeps_protection = !vm.has_synced_secondary() || state.stays_protected(vm, to);
+    keeps_uplinks
+        && match cause {
+            EvacuationCause::Uplink(bridge) => !is_cut_off(target, bridge),
+            EvacuationCause::Log => keeps_protection,
+            EvacuationCause::Pool => keeps_protection && state.unsynced_volume_on(&vm.spec, to).is_none(),
+        }
+}
+
+/// True if an automatic migration of the VM failed just now, or a user has cancelled one.
+pub(crate) fn is_backing_off(state: &ClusterState, seen: &Observations, vm: &Vm) -> bool {
+    let Some(last) = state.last_migration(vm.id).filter(|it| it.trigger.is_some()) else { return false };
+    match &last.ended {
+        Some((at, OperationResult::Cancelled)) => seen.now.abs_diff(*at) < CANCELLED_HOLD_MS,
+        Some((at, OperationResult::Failed { .. })) => seen.now.abs_diff(*at) < RETRY_MS,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_state::{Command, VolumeCommand};
+
+    use super::*;
+    use crate::test_cluster::{TestCluster, node};
+
+    fn targets(cluster: &TestCluster) -> Vec<(EvacuationCause, Vec<u64>)> {
+        let planned = plan(&cluster.state, &cluster.seen, &BTreeSet::new()).into_iter();
+        planned.map(|it| (it.cause, it.targets.iter().map(|node| node.0).collect())).collect()
+    }
+
+    fn lose_uplink(cluster: &mut TestCluster, id: u64) {
+        cluster.apply_by(node(id), Command::ReportUplinks { lost: ["br0".into()].into() });
+    }
+
+    #[test]
+    fn vm_leaves_for_a_host_that_has_the_uplink() {
+        let mut cluster = TestCluster::new(3);
+        let data = cluster.add_volume(&[1, 3]);
+        cluster.run_vm(1, &[data], Protection::Restart);
+        cluster.run_vm(1, &[], Protection::None);
+        assert_eq!(targets(&cluster), []);
+
+        let cause = EvacuationCause::Uplink("br0".into());
+        lose_uplink(&mut cluster, 1);
+        assert_eq!(targets(&cluster), [(cause.clone(), [3, 2].into())], "the host with its data comes first");
+        lose_uplink(&mut cluster, 2);
+        lose_uplink(&mut cluster, 3);
+        assert_eq!(targets(&cluster), [(cause, [].into())]);
+
+        cluster.state.healing.paused_until = cluster.seen.now + 1;
+        assert_eq!(targets(&cluster), []);
+    }
+
+    #[test]
+    fn vm_follows_its_data_after_the_rebuild() {
+        let mut cluster = TestCluster::new(4);
+        let data = cluster.add_volume(&[1, 2]);
+        cluster.run_vm(1, &[data], Protection::Restart);
+        let remote = cluster.add_volume(&[2, 3]);
+        cluster.run_vm(4, &[remote], Protection::Restart);
+
+        let replica = cluster.replica(data, 1);
+        cluster.apply_by(node(1), VolumeCommand::ReplicaFailed { volume: data, replica, reason: "I/O error".into() });
+        cluster.evict(data, 1);
+        assert_eq!(targets(&cluster), []);
+        cluster.seen.now += REBUILD_AFTER_MS_DEFAULT;
+        assert_eq!(cluster.start_rebuilds(), [(data, 4)]);
+        assert_eq!(targets(&cluster), []);
+        cluster.finish_rebuilds();
+        assert_eq!(targets(&cluster), [(EvacuationCause::Pool, [2, 4].into())]);
+    }
+}

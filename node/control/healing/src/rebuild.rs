@@ -1,0 +1,333 @@
+//! Plans the rebuild of lost replicas, and the migration of replicas off drained nodes (safety rules 29 and 30).
+//!
+//! There is no stored queue: each plan finds the volumes that need work, the most urgent first, and starts as many as
+//! the budgets allow.
+
+mod loss;
+mod wait_reasons;
+
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+
+use pollux_state::{
+    ClusterState, VolumeCommand,
+    ha_settings::HaSuspension,
+    id::{NodeId, OpId, ReplicaId, VolumeId},
+    limits::{REBUILDS_MAX, REPLICAS_MAX},
+    operation::{OperationKind, OperationResult, Rebuild},
+    vm::DesiredVmState,
+    volume::Volume,
+};
+
+use self::loss::{LossDetector, ReplicaLoss};
+pub use self::wait_reasons::{RebuildBlocker, RebuildWait};
+use crate::{CANCELLED_HOLD_MS, Observations, replica_placement::ReplicaPlacer};
+
+/// Copies that a node sends at the same time, and that it receives. More would not finish sooner, and would slow its
+/// guests down.
+pub const COPIES_PER_NODE_MAX: usize = 2;
+/// The delay after a failed attempt, in milliseconds.
+const RETRY_MS: u64 = 30_000;
+
+/// The next steps, and everything that waits.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RebuildPlan {
+    /// Entries to propose, each with its reason.
+    pub steps: Vec<(VolumeCommand, String)>,
+    /// The volumes that need work and do not get it now.
+    pub waiting: BTreeMap<VolumeId, RebuildWait>,
+}
+
+/// A deliberate defect, for negative controls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlannerDefect {
+    /// Replicas are rebuilt as soon as they are lost.
+    NoDelay,
+    /// The space that running copies will take is not counted.
+    NoReservations,
+    /// Rebuilds start while healing is suspended.
+    NoSuspension,
+    /// Any number of copies run at once.
+    NoBudget,
+}
+
+/// True if [`plan`] can find anything to do without a host or pool failing first.
+#[must_use]
+pub fn has_work(state: &ClusterState) -> bool {
+    let is_degraded = |volume: &Volume| {
+        volume.missing_replicas > 0
+            || volume.replicas.iter().any(|(id, it)| it.failed.is_some() || !volume.set.contains(id))
+    };
+    let drains = state.nodes.keys().any(|node| state.volumes_blocking_drain(*node).next().is_some());
+    drains || state.volumes.values().any(is_degraded)
+}
+
+/// Plans rebuilds.
+#[must_use]
+pub fn plan(state: &ClusterState, seen: &Observations) -> RebuildPlan {
+    RebuildPlanner::new(state, seen, None).plan()
+}
+
+/// [`plan`] with a defect.
+#[cfg(feature = "negative-controls")]
+#[must_use]
+pub fn plan_with(state: &ClusterState, seen: &Observations, defect: Option<PlannerDefect>) -> RebuildPlan {
+    RebuildPlanner::new(state, seen, defect).plan()
+}
+
+/// What a volume needs.
+struct Need {
+    /// The replica to replace; `None`: one is missing.
+    from: Option<ReplicaId>,
+    /// True if `from` works, and is only leaving a drained node.
+    is_migration: bool,
+    /// True if a user's drain asks for it, so that it does not depend on the settings.
+    is_requested: bool,
+    /// The only node that may get the replica. If it has no suitable pool, nothing is needed.
+    to: Option<NodeId>,
+    why: String,
+}
+
+struct RebuildPlanner<'a> {
+    state: &'a ClusterState,
+    seen: &'a Observations,
+    defect: Option<PlannerDefect>,
+    losses: LossDetector<'a>,
+    placer: ReplicaPlacer<'a>,
+    suspension: Option<HaSuspension>,
+    /// Copies in progress, by the node that sends them and by the node that receives them.
+    sending: BTreeMap<NodeId, usize>,
+    receiving: BTreeMap<NodeId, usize>,
+    /// Automatic operations on volumes that have not ended.
+    running: usize,
+    plan: RebuildPlan,
+}
+
+impl<'a> RebuildPlanner<'a> {
+    fn new(state: &'a ClusterState, seen: &'a Observations, defect: Option<PlannerDefect>) -> Self {
+        let mut placer = ReplicaPlacer::new(state, seen);
+        if defect == Some(PlannerDefect::NoReservations) {
+            placer.forget_reservations();
+        }
+        Self {
+            state,
+            seen,
+            defect,
+            losses: LossDetector { state, seen },
+            placer,
+            suspension: state
+                .suspension(&seen.down(), seen.now)
+                .filter(|_| defect != Some(PlannerDefect::NoSuspension)),
+            sending: BTreeMap::new(),
+            receiving: BTreeMap::new(),
+            running: 0,
+            plan: RebuildPlan::default(),
+        }
+    }
+
+    fn plan(mut self) -> RebuildPlan {
+        let state = self.state;
+        let rebuilds: BTreeMap<VolumeId, Rebuild> = state.rebuilds().map(|it| (it.volume, it)).collect();
+        let mut needs = Vec::new();
+        for volume in state.volumes.values() {
+            if let Some(rebuild) = rebuilds.get(&volume.id) {
+                self.supervise(volume, *rebuild);
+                continue;
+            }
+            if let Some(moving) = volume.moving.filter(|moving| self.is_automatic(moving.op)) {
+                self.count_copy(volume, moving.to);
+            }
+            match self.need(volume) {
+                Ok(need) => needs.extend(need.map(|need| (volume, need))),
+                Err(wait) => drop(self.plan.waiting.insert(volume.id, wait)),
+            }
+        }
+        // The volumes of one VM follow each other, so that the VM regains its protection as early as possible.
+        needs.sort_by_cached_key(|(volume, need)| {
+            let vm = volume.user.and_then(|vm| state.vms.get(&vm));
+            let copies = volume.set.iter().filter(|id| self.losses.is_usable(volume, **id)).count();
+            (need.is_migration, copies, vm.is_none(), vm.map(|vm| (vm.spec.priority, vm.id)), volume.id)
+        });
+        for (volume, need) in needs {
+            match self.start(volume, &need) {
+                Ok(command) => self.plan.steps.push((command, need.why)),
+                Err(RebuildWait::Blocked(_)) if need.to.is_some() => {}
+                Err(wait) => drop(self.plan.waiting.insert(volume.id, wait)),
+            }
+        }
+        self.plan
+    }
+
+    /// Gives a rebuild up if it has become unnecessary, or cannot finish.
+    fn supervise(&mut self, volume: &Volume, Rebuild { op, from, to, .. }: Rebuild) {
+        let reason = match from.filter(|from| volume.set.contains(from) && self.losses.is_usable(volume, *from)) {
+            Some(from) => Some(format!("the replica in {} is back", self.state.replica_location(volume, from))),
+            None => self.losses.target_failure(volume, to),
+        };
+        if let Some(reason) = reason {
+            self.plan.steps.push((VolumeCommand::AbortRebuild { op, reason: reason.clone() }, reason));
+        } else if let Err(blocker) = self.sender(volume) {
+            self.plan.waiting.insert(volume.id, RebuildWait::Blocked(blocker));
+        }
+        self.count_copy(volume, to);
+    }
+
+    /// A copy that cannot progress takes no bandwidth, and leaves its place to others.
+    fn count_copy(&mut self, volume: &Volume, to: ReplicaId) {
+        self.running += 1;
+        if let (Ok(sender), Some(receiver)) = (self.sender(volume), self.state.node_of_replica(volume, to)) {
+            *self.sending.entry(sender).or_default() += 1;
+            *self.receiving.entry(receiver).or_default() += 1;
+        }
+    }
+
+    fn is_automatic(&self, op: OpId) -> bool {
+        let operation = self.state.operations.get(&op);
+        operation.is_some_and(|it| it.trigger.is_some() && matches!(it.kind, OperationKind::MoveVolume { .. }))
+    }
+
+    /// The work that is due for a volume. Snapshots are not rebuilt: their copies would share no space.
+    fn need(&self, volume: &Volume) -> Result<Option<Need>, RebuildWait> {
+        let is_migrating = |id: &ReplicaId| volume.moving.is_some_and(|it| it.from == *id || it.to == *id);
+        let replicas = || volume.replicas.keys().copied().filter(|id| !is_migrating(id));
+        if let Some((from, node)) = replicas().find_map(|id| Some((id, self.draining_node(volume, id)?))) {
+            let is_migration = volume.snapshot.is_some() || self.losses.is_usable(volume, from);
+            let why = format!("{node} is being drained");
+            return Ok(Some(Need { from: Some(from), is_migration, is_requested: true, to: None, why }));
+        }
+        if volume.snapshot.is_some() || volume.incomplete {
+            return Ok(None);
+        }
+        let losses = replicas().filter_map(|id| Some((Some(id), self.losses.loss(volume, id)?)));
+        let missing = (volume.missing_replicas > 0).then(|| (None, ReplicaLoss::missing()));
+        let Some((from, ReplicaLoss { why, due_in_ms })) = losses.chain(missing).min_by_key(|(_, it)| it.due_in_ms)
+        else {
+            return Ok(self.follow_evacuated_vm(volume));
+        };
+        if self.state.settings.rebuild_after_ms().is_none() {
+            return Err(RebuildWait::Off { why });
+        }
+        if due_in_ms > 0 && self.defect != Some(PlannerDefect::NoDelay) {
+            return Err(RebuildWait::Delay { why, left_ms: due_in_ms });
+        }
+        Ok(Some(Need { from, is_migration: false, is_requested: false, to: None, why }))
+    }
+
+    /// An urgent evacuation leaves a VM's volumes behind. Afterwards, one replica follows it.
+    fn follow_evacuated_vm(&self, volume: &Volume) -> Option<Need> {
+        let state = self.state;
+        state.settings.rebuild_after_ms()?;
+        let vm = state.vms.get(&volume.user?)?;
+        let host = state.nodes.get(&vm.phase.owner()?.node)?;
+        let node_of = |id: &ReplicaId| state.nodes.get(&state.node_of_replica(volume, *id)?);
+        if volume.moving.is_some() || volume.replicas.keys().any(|id| node_of(id).is_some_and(|it| it.id == host.id)) {
+            return None;
+        }
+        let last = state.last_migration(vm.id).filter(|it| it.trigger.is_some())?;
+        let OperationKind::Migrate { from: left, to, .. } = last.kind else { return None };
+        last.ended.as_ref().filter(|(_, result)| result.is_done() && to == host.id)?;
+        // The secondary keeps its replica, and the volume stays in as many racks.
+        let nodes = volume.set.iter().filter_map(|id| Some((*id, node_of(id)?)));
+        let (from, node) = nodes.min_by_key(|(_, node)| (!node.shares_rack_with(host), node.id != left))?;
+        let why = format!("VM {} was evacuated to {}", vm.spec.name, host.name);
+        let need = Need { from: Some(from), is_migration: true, is_requested: false, to: Some(host.id), why };
+        (!vm.has_copy_on(node.id)).then_some(need)
+    }
+
+    /// The name of the replica's node, if its drain takes replicas along and has not ended.
+    fn draining_node(&self, volume: &Volume, replica: ReplicaId) -> Option<&'a str> {
+        let state = self.state;
+        let node = state.nodes.get(&state.node_of_replica(volume, replica)?)?;
+        let drain = node.drain.as_ref().filter(|drain| drain.spec.replicas)?;
+        state.operations.get(&drain.op).filter(|it| it.ended.is_none())?;
+        // A VM that leaves takes its replicas along, and so does a secondary.
+        let vm = volume.user.and_then(|vm| state.vms.get(&vm));
+        vm.is_none_or(|vm| !vm.is_on(node.id) && !vm.has_copy_on(node.id)).then_some(&node.name)
+    }
+
+    fn start(&mut self, volume: &Volume, need: &Need) -> Result<VolumeCommand, RebuildWait> {
+        if let Some(suspension) = self.suspension.filter(|_| !need.is_requested) {
+            return Err(RebuildWait::Suspended(suspension));
+        }
+        let sender = self.sender(volume).map_err(RebuildWait::Blocked)?;
+        if volume.has_mismatch() {
+            return Err(RebuildWait::Blocked(RebuildBlocker::Mismatch));
+        }
+        if volume.moving.is_some() && (need.is_migration || volume.replicas.len() >= REPLICAS_MAX) {
+            return Err(RebuildWait::Queued);
+        }
+        if volume.replicas.len() >= REPLICAS_MAX {
+            return Err(RebuildWait::Blocked(RebuildBlocker::TooManyReplicas));
+        }
+        self.check_backoff(volume)?;
+        let limit = if self.defect == Some(PlannerDefect::NoBudget) { usize::MAX } else { COPIES_PER_NODE_MAX };
+        let is_busy = |copies: &BTreeMap<NodeId, usize>, node| copies.get(&node).is_some_and(|count| *count >= limit);
+        if is_busy(&self.sending, sender) || self.running >= REBUILDS_MAX {
+            return Err(RebuildWait::Queued);
+        }
+        let pool = self.placer.choose_on(need.to, volume, need.from, |node| is_busy(&self.receiving, node));
+        let pool = pool.map_err(|why| RebuildWait::Blocked(RebuildBlocker::NoPool(why)))?;
+        if is_busy(&self.receiving, pool.node) {
+            return Err(RebuildWait::Queued);
+        }
+        self.placer.assign(volume, pool.id);
+        if self.defect == Some(PlannerDefect::NoReservations) {
+            self.placer.forget_reservations();
+        }
+        self.running += 1;
+        *self.sending.entry(sender).or_default() += 1;
+        *self.receiving.entry(pool.node).or_default() += 1;
+        let (volume, version, pool) = (volume.id, volume.version, pool.id);
+        Ok(match need.from.filter(|_| need.is_migration) {
+            Some(from) => VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms: 0, version, bandwidth: None },
+            None => VolumeCommand::BeginRebuild { volume, from: need.from, pool, version },
+        })
+    }
+
+    /// The node that would copy the volume's data.
+    fn sender(&self, volume: &Volume) -> Result<NodeId, RebuildBlocker> {
+        let state = self.state;
+        let is_source =
+            |id: &ReplicaId| self.losses.is_usable(volume, *id) && volume.rewound_replica().is_none_or(|it| it == *id);
+        if volume.pending_replicas().next().is_some() {
+            return Err(RebuildBlocker::NotCreated);
+        }
+        if !volume.set.iter().any(is_source) {
+            return Err(RebuildBlocker::NoSource);
+        }
+        if let Some(writer) = state.writer(volume).filter(|_| !state.is_unattended(volume)) {
+            let is_down = self.seen.down_for_ms(writer.node).is_some();
+            return if is_down {
+                Err(RebuildBlocker::WriterDown(state.node_name(writer.node)))
+            } else {
+                Ok(writer.node)
+            };
+        }
+        let vm = volume.user.and_then(|vm| state.vms.get(&vm));
+        if vm.is_some_and(|vm| vm.desired == DesiredVmState::Running || vm.phase.owner().is_some()) {
+            return Err(RebuildBlocker::VmStarting);
+        }
+        state.idle_volume_maintainer(volume).ok_or(RebuildBlocker::NoSource)
+    }
+
+    /// Waits after an automatic operation on the volume has failed, or a user has cancelled it.
+    fn check_backoff(&self, volume: &Volume) -> Result<(), RebuildWait> {
+        let of_volume = self.state.operations.values().filter(|it| {
+            it.trigger.is_some()
+                && matches!(it.kind, OperationKind::Rebuild { volume: id, .. } | OperationKind::MoveVolume { volume: id, .. } if id == volume.id)
+        });
+        let Some(last) = of_volume.max_by_key(|it| it.index) else { return Ok(()) };
+        let (ended, hold_ms) = match &last.ended {
+            Some((at, _)) if last.cancel => (at, CANCELLED_HOLD_MS),
+            Some((at, OperationResult::Failed { .. })) => (at, RETRY_MS),
+            _ => return Ok(()),
+        };
+        // A clock that was ahead must not make the wait longer.
+        match hold_ms.saturating_sub(self.seen.now.abs_diff(*ended)) {
+            0 => Ok(()),
+            left_ms => Err(RebuildWait::Backoff { cancelled: last.cancel, left_ms }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

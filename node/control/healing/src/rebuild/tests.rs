@@ -1,0 +1,147 @@
+//! Single decisions of the rebuild planner. `tests/sim/src/healing.rs` checks its behaviour over time.
+
+use alloc::string::ToString as _;
+
+use pollux_state::{
+    Command,
+    failure_detector::LivenessVerdict,
+    id::PoolId,
+    node::DrainSpec,
+    settings::{REBUILD_AFTER_MS_DEFAULT as DELAY_MS, RebuildPolicy},
+    vm::{Protection, VmPlacementPriority},
+    volume::VolumeSnapshot,
+};
+
+use super::*;
+use crate::test_cluster::{GIB, TestCluster, node};
+
+fn wait(cluster: &TestCluster, volume: VolumeId) -> String {
+    plan(&cluster.state, &cluster.seen).waiting.get(&volume).map(|wait| wait.to_string()).unwrap_or_default()
+}
+
+/// A volume on n1 and n2, of which n2 has been down for the whole delay.
+fn after_loss(hosts: u64) -> (TestCluster, VolumeId) {
+    let mut cluster = TestCluster::new(hosts);
+    let data = cluster.add_volume(&[1, 2]);
+    cluster.kill(2, DELAY_MS);
+    (cluster, data)
+}
+
+#[test]
+fn rebuild_waits_for_the_delay_and_longer_for_a_drained_node() {
+    let (mut cluster, data) = after_loss(3);
+    cluster.kill(2, DELAY_MS - 90_000);
+    assert_eq!(wait(&cluster, data), "n2 is down; the rebuild starts in 1 min 30 s");
+    cluster.kill(2, DELAY_MS);
+    cluster.apply(Command::DrainNode { node: node(2), drain: Some(DrainSpec::default()) });
+    assert_eq!(wait(&cluster, data), "n2 is down; the rebuild starts in 1 h");
+    cluster.apply(Command::DrainNode { node: node(2), drain: None });
+    cluster.state.settings.rebuild = RebuildPolicy::Unset;
+    assert_eq!(wait(&cluster, data), "n2 is down, and automatic rebuilds are off");
+    cluster.state.settings.rebuild = RebuildPolicy::After(DELAY_MS);
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+}
+
+#[test]
+fn volumes_of_a_vm_go_to_one_node_even_if_it_is_busy() {
+    let mut cluster = TestCluster::new(5);
+    let volumes = [(); 3].map(|()| cluster.add_volume(&[1, 2]));
+    cluster.run_vm(1, &volumes, Protection::Restart);
+    cluster.kill(2, DELAY_MS);
+    assert_eq!(cluster.start_rebuilds(), [(volumes[0], 3), (volumes[1], 3)]);
+    assert_eq!(wait(&cluster, volumes[2]), "queued behind other copies");
+    cluster.finish_rebuilds();
+    assert_eq!(cluster.start_rebuilds(), [(volumes[2], 3)]);
+}
+
+#[test]
+fn last_copies_come_first_then_priorities() {
+    let mut cluster = TestCluster::new(5);
+    let [three, normal, high] = [&[1, 2, 3][..], &[1, 2], &[1, 2]].map(|nodes| cluster.add_volume(nodes));
+    for (volume, priority) in
+        [(three, VmPlacementPriority::High), (normal, VmPlacementPriority::Normal), (high, VmPlacementPriority::High)]
+    {
+        let vm = cluster.run_vm(1, &[volume], Protection::None);
+        cluster.state.vms.get_mut(&vm).unwrap().spec.priority = priority;
+    }
+    cluster.kill(2, DELAY_MS);
+    assert_eq!(cluster.start_rebuilds(), [(high, 4), (normal, 5)], "spread by provisioned space");
+}
+
+#[test]
+fn new_replica_goes_to_another_rack() {
+    let (mut cluster, data) = after_loss(4);
+    cluster.set_racks(&["a", "b", "a", "b"]);
+    assert_eq!(cluster.start_rebuilds(), [(data, 4)]);
+}
+
+#[test]
+fn unsuitable_pools_are_explained() {
+    let (mut cluster, data) = after_loss(3);
+    cluster.seen.pools.get_mut(&PoolId(3)).unwrap().free = 20 * GIB;
+    assert_eq!(wait(&cluster, data), "pool n3:fast would be more than 90 % full");
+
+    let snapshot = cluster.add_volume(&[1, 2]);
+    let of =
+        VolumeSnapshot { of: data, label: "monday".into(), whole: true, generation: Default::default(), moment: 0 };
+    cluster.state.volumes.get_mut(&snapshot).unwrap().snapshot = Some(of);
+    cluster.seen.pools.get_mut(&PoolId(3)).unwrap().has_snapshots = false;
+    assert_eq!(wait(&cluster, data), "the volume has snapshots, and pool n3:fast does not support them");
+    assert_eq!(wait(&cluster, snapshot), "", "snapshots are not rebuilt");
+
+    cluster.seen.pools.get_mut(&PoolId(3)).unwrap().in_memory = true;
+    assert_eq!(wait(&cluster, data), "no other healthy node has a usable pool");
+}
+
+#[test]
+fn rebuild_moves_on_when_its_target_dies() {
+    let (mut cluster, data) = after_loss(7);
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+    cluster.kill(3, 60_000);
+    assert_eq!(cluster.start_rebuilds(), []);
+    assert_eq!(wait(&cluster, data), "the last attempt failed; the next starts in 30 s");
+    cluster.seen.now += RETRY_MS;
+    assert_eq!(cluster.start_rebuilds(), [(data, 4)]);
+}
+
+#[test]
+fn cancelled_rebuild_is_not_repeated_at_once() {
+    let (mut cluster, data) = after_loss(3);
+    cluster.start_rebuilds();
+    cluster.apply(Command::Cancel { op: cluster.state.rebuild_of(data).unwrap().op });
+    assert_eq!(wait(&cluster, data), "the last attempt was cancelled; the next starts in 1 h");
+}
+
+#[test]
+fn rebuild_stops_when_an_in_sync_replica_returns() {
+    let (mut cluster, data) = after_loss(3);
+    cluster.start_rebuilds();
+    cluster.set_health(2, LivenessVerdict::Alive, 0);
+    cluster.start_rebuilds();
+    assert_eq!(cluster.state.volumes[&data].replicas.len(), 2);
+    assert_eq!(plan(&cluster.state, &cluster.seen), RebuildPlan::default());
+}
+
+#[test]
+fn replica_that_cannot_be_written_is_lost_although_its_host_is_up() {
+    let mut cluster = TestCluster::new(3);
+    let data = cluster.add_volume(&[1, 2]);
+    cluster.run_vm(1, &[data], Protection::None);
+    cluster.evict(data, 2);
+    cluster.seen.now += DELAY_MS;
+    assert_eq!(cluster.start_rebuilds(), [], "it is catching up");
+    cluster.seen.stalled.insert(cluster.replica(data, 2));
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+}
+
+#[test]
+fn drain_migrates_replicas_even_if_rebuilds_are_off() {
+    let mut cluster = TestCluster::new(3);
+    let data = cluster.add_volume(&[1, 2]);
+    cluster.state.settings.rebuild = RebuildPolicy::Off;
+    cluster
+        .apply(Command::DrainNode { node: node(2), drain: Some(DrainSpec { replicas: true, ..DrainSpec::default() }) });
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+    assert!(cluster.state.volumes[&data].moving.is_some(), "a working replica is compared before it is removed");
+    assert_eq!(cluster.start_rebuilds(), []);
+}

@@ -1,0 +1,124 @@
+//! Carries out the plans of [`pollux_healing::balance`], and decides when automatic balancing starts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use pollux_healing::balance::{BalanceMode, BalanceStep, Balancer, CpuLoad};
+use pollux_state::{
+    ClusterState, Command,
+    id::{NodeId, OpId, VmId},
+    limits::MIGRATIONS_PER_NODE_MAX,
+    operation::{Operation, OperationKind},
+};
+use tokio::time::Instant;
+
+use crate::{AutomaticMigration, LeaderContext, next_state_as_leader, observe, propose_because};
+
+/// Interval between checks if nothing is committed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between decisions whether to start automatically.
+const AUTO_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after any balancing before an automatic one, in milliseconds.
+const AUTO_PAUSE_MS: u64 = 30 * 60_000;
+/// A host that was down gets no VMs automatically until it has been up for this long.
+const SETTLE_TIME: Duration = Duration::from_secs(600);
+
+/// What the leader remembers about the operation in progress.
+struct BalanceRun {
+    op: OpId,
+    /// Measured once: the averages lag behind the migrations.
+    load: CpuLoad,
+    refused: BTreeSet<(VmId, NodeId)>,
+}
+
+/// Balances the hosts for as long as the daemon lives.
+pub(crate) async fn run(daemon: &dyn LeaderContext) {
+    let (mut applied, mut current, mut checked) = (0, None::<BalanceRun>, None::<Instant>);
+    let mut last_down = BTreeMap::<NodeId, Instant>::new();
+    loop {
+        let state = next_state_as_leader(daemon, &mut applied, POLL_INTERVAL).await;
+        // Followers keep track too, since the host that failed may be the leader.
+        let down = daemon.consensus().watch().borrow().state.availability.down.clone();
+        last_down.extend(down.into_iter().map(|node| (node, Instant::now())));
+        last_down.retain(|_, at| at.elapsed() < SETTLE_TIME);
+        let Some(state) = state else { continue };
+        let unsettled = last_down.keys().copied().collect();
+        if let Some(operation) = state.balancing() {
+            current = advance(daemon, &state, operation, current, unsettled).await;
+        } else if !state.settings.auto_balance {
+            checked = None;
+        } else if checked.is_none_or(|at| at.elapsed() >= AUTO_CHECK_INTERVAL) {
+            checked = Some(Instant::now());
+            start_if_worthwhile(daemon, &state, unsettled).await;
+        }
+    }
+}
+
+async fn start_if_worthwhile(daemon: &dyn LeaderContext, state: &ClusterState, unsettled: BTreeSet<NodeId>) {
+    let Some(seen) = observe(daemon).await else { return };
+    let is_recent = |it: &Operation| {
+        it.kind == OperationKind::Balance
+            && it.ended.as_ref().is_some_and(|(at, _)| seen.now.abs_diff(*at) < AUTO_PAUSE_MS)
+    };
+    // Repairs and users' operations come first.
+    let is_quiet = state.operations.values().all(|it| it.ended.is_some() && !is_recent(it));
+    if !is_quiet || state.suspension(&seen.down(), seen.now).is_some() {
+        return;
+    }
+    let load = daemon.cpu_load(state, &seen).await;
+    let mut balancer = Balancer::new(state, &seen, &load, BalanceMode::AutoStart);
+    balancer.avoided = unsettled;
+    let Some(BalanceStep { vm, why, .. }) = balancer.next() else { return };
+    let name = state.vms.get(&vm).map(|vm| vm.spec.name.as_str()).unwrap_or_default();
+    if let Err(error) = propose_because(daemon, Command::BeginBalance {}, format!("VM {name} should move: {why}")).await
+    {
+        tracing::info!(%error, "could not start balancing");
+    }
+}
+
+/// Starts the next migrations, or ends the operation.
+async fn advance(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    operation: &Operation,
+    run: Option<BalanceRun>,
+    unsettled: BTreeSet<NodeId>,
+) -> Option<BalanceRun> {
+    let migrations = || state.operations.values().filter_map(|it| Some((it, it.kind.vm_migration()?.0)));
+    let running = migrations().filter(|(it, _)| it.ended.is_none()).count();
+    let slots = MIGRATIONS_PER_NODE_MAX.saturating_sub(running);
+    let seen = if slots > 0 { observe(daemon).await } else { None };
+    let Some(seen) = seen else { return run };
+    let mut run = match run.filter(|run| run.op == operation.id) {
+        Some(run) => run,
+        None => BalanceRun { op: operation.id, load: daemon.cpu_load(state, &seen).await, refused: BTreeSet::new() },
+    };
+
+    let is_automatic = operation.trigger.is_some();
+    let mut balancer =
+        Balancer::new(state, &seen, &run.load, if is_automatic { BalanceMode::Auto } else { BalanceMode::Requested });
+    balancer.pinned = migrations().filter(|(it, _)| it.index > operation.index).map(|(_, vm)| vm).collect();
+    balancer.avoided = if is_automatic { unsettled } else { BTreeSet::new() };
+    balancer.refused = run.refused.clone();
+    let is_stopped =
+        is_automatic && (!state.settings.auto_balance || state.suspension(&seen.down(), seen.now).is_some());
+    let steps: Vec<BalanceStep> = balancer.take(if is_stopped { 0 } else { slots }).collect();
+
+    if steps.is_empty() && running == 0 {
+        if let Err(error) = daemon.change(Command::EndBalance { op: operation.id }).await {
+            tracing::info!(%error, "could not end balancing yet");
+        }
+        return Some(run);
+    }
+    for BalanceStep { vm, from, to, why } in steps {
+        if let Err(error) =
+            daemon.migrate_automatically(AutomaticMigration { vm, from, to, trigger: why, is_urgent: false }).await
+        {
+            tracing::info!(%vm, %to, %error, "balancing skips a migration");
+            run.refused.insert((vm, to));
+        }
+    }
+    Some(run)
+}

@@ -1,0 +1,169 @@
+//! Parses and checks the address of a channel, as users type it.
+
+use lettre::message::Mailbox;
+use pollux_api::AddNotifyChannel;
+use pollux_state::notifications::{NotifyTarget, Secret};
+use url::{Host, Url};
+
+/// An invalid address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum AddressError {
+    #[error("give either recipients and a mail server, or a webhook")]
+    Kind,
+    #[error("{0:?} is not a mail address such as ops@example.org")]
+    Mailbox(String),
+    #[error(
+        "the mail server is not valid; give HOST, HOST:PORT, or a URL that starts with smtp://, starttls:// or smtps:// and has no user name or path"
+    )]
+    Server,
+    #[error("the login for the mail server needs both a user name and a password")]
+    PartialLogin,
+    #[error("smtp:// would send the password unencrypted; use starttls:// or smtps://")]
+    PlainLogin,
+    #[error("the webhook is not a URL that starts with https:// or http://")]
+    Webhook,
+}
+
+/// The encryption of the connection to a mail server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MailSecurity {
+    None,
+    StartTls,
+    Tls,
+}
+
+/// Each kind with its scheme and its default port.
+const SCHEMES: [(MailSecurity, &str, u16); 3] =
+    [(MailSecurity::None, "smtp", 25), (MailSecurity::StartTls, "starttls", 587), (MailSecurity::Tls, "smtps", 465)];
+
+/// A mail server.
+pub(crate) struct MailServer {
+    pub(crate) security: MailSecurity,
+    pub(crate) host: Host,
+    pub(crate) port: u16,
+    scheme: &'static str,
+}
+
+impl MailServer {
+    /// Without a scheme, the port selects the encryption. A login never travels unencrypted.
+    pub(crate) fn parse(text: &str, has_login: bool) -> Result<Self, AddressError> {
+        let (scheme, rest) =
+            text.trim().split_once("://").map_or((None, text.trim()), |(scheme, rest)| (Some(scheme), rest));
+        let url = Url::parse(&format!("smtp://{rest}")).map_err(|_| AddressError::Server)?;
+        let is_bare =
+            !url.authority().contains('@') && url.path().len() <= 1 && url.query().is_none() && url.port() != Some(0);
+        let host =
+            url.host_str().filter(|_| is_bare).and_then(|host| Host::parse(host).ok()).ok_or(AddressError::Server)?;
+        let by_port =
+            SCHEMES.iter().find(|(.., port)| Some(*port) == url.port()).filter(|it| it.0 != MailSecurity::None);
+        let named = scheme
+            .map(|scheme| SCHEMES.iter().find(|it| it.1.eq_ignore_ascii_case(scheme)).ok_or(AddressError::Server));
+        let (security, scheme, port) = *named.transpose()?.or(by_port).unwrap_or(&SCHEMES[usize::from(has_login)]);
+        if has_login && security == MailSecurity::None {
+            return Err(AddressError::PlainLogin);
+        }
+        Ok(Self { security, host, port: url.port().unwrap_or(port), scheme })
+    }
+}
+
+/// The address in a request.
+///
+/// # Errors
+/// It is incomplete or invalid.
+pub fn parse(request: &AddNotifyChannel) -> Result<NotifyTarget, AddressError> {
+    let AddNotifyChannel { name: _, mail, smtp, from, smtp_user, smtp_password, webhook } = request;
+    let server = match (smtp, webhook) {
+        (Some(server), None) => server,
+        (None, Some(url)) if mail.is_empty() && [from, smtp_user, smtp_password].iter().all(|it| it.is_none()) => {
+            return Ok(NotifyTarget::Webhook { url: Secret(webhook_url(url)?.into()) });
+        }
+        _ => return Err(AddressError::Kind),
+    };
+    let login = match (smtp_user, smtp_password) {
+        (Some(user), Some(password)) => Some((user.clone(), Secret(password.clone()))),
+        (None, None) => None,
+        _ => return Err(AddressError::PartialLogin),
+    };
+    let to: Vec<Mailbox> = mail.iter().map(|text| mailbox(text)).collect::<Result<_, _>>()?;
+    let domain = to.first().ok_or(AddressError::Kind)?.email.domain();
+    let from = from.clone().unwrap_or_else(|| format!("pollux@{domain}"));
+    mailbox(&from)?;
+    let MailServer { scheme, host, port, .. } = MailServer::parse(server, login.is_some())?;
+    let to = mail.iter().map(|text| text.trim().to_owned()).collect();
+    Ok(NotifyTarget::Mail { to, from, server: format!("{scheme}://{host}:{port}"), login })
+}
+
+/// The server of a channel, without the parts of its address that may be secret.
+#[must_use]
+pub fn server(target: &NotifyTarget) -> String {
+    match target {
+        NotifyTarget::Mail { server, .. } => server.clone(),
+        NotifyTarget::Webhook { url } => {
+            webhook_url(&url.0).map(|url| url.origin().ascii_serialization()).unwrap_or_default()
+        }
+    }
+}
+
+pub(crate) fn mailbox(text: &str) -> Result<Mailbox, AddressError> {
+    let parsed = text.trim().parse().ok().filter(|_| !text.trim().contains(char::is_control));
+    parsed.ok_or_else(|| AddressError::Mailbox(text.chars().take(80).collect()))
+}
+
+pub(crate) fn webhook_url(text: &str) -> Result<Url, AddressError> {
+    Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or(AddressError::Webhook)
+}
+
+/// A host as resolvers and TLS expect it: an IPv6 address has no brackets.
+pub(crate) fn bare_host(host: &Host<impl AsRef<str>>) -> String {
+    host.to_string().trim_matches(['[', ']']).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mail(smtp: &str, has_login: bool) -> AddNotifyChannel {
+        let login = has_login.then(|| "ops".to_owned());
+        let (mail, smtp) = (vec![" Ops <ops@example.org>".into()], Some(smtp.into()));
+        AddNotifyChannel { mail, smtp, smtp_user: login.clone(), smtp_password: login, ..AddNotifyChannel::default() }
+    }
+
+    #[test]
+    fn port_and_login_select_the_encryption() {
+        for (typed, has_login, stored) in [
+            ("mail.example.org", false, "smtp://mail.example.org:25"),
+            ("Mail.example.org ", true, "starttls://mail.example.org:587"),
+            ("mail:25", true, "starttls://mail:25"),
+            ("mail:587", false, "starttls://mail:587"),
+            ("[::1]:465", true, "smtps://[::1]:465"),
+            ("SMTPS://mail/", false, "smtps://mail:465"),
+            ("smtp://mail:587", false, "smtp://mail:587"),
+        ] {
+            assert_eq!(server(&parse(&mail(typed, has_login)).unwrap()), stored);
+            assert_eq!(server(&parse(&mail(stored, has_login)).unwrap()), stored);
+        }
+        assert_eq!(parse(&mail("smtp://mail", true)), Err(AddressError::PlainLogin));
+    }
+
+    #[test]
+    fn invalid_addresses_are_refused() {
+        for smtp in ["", "mail:0", "mail:99999", "http://mail", "ops:secret@mail", "mail/x", "two words"] {
+            assert_eq!(parse(&mail(smtp, false)), Err(AddressError::Server), "{smtp}");
+        }
+        for to in ["ops", "ops@example.org\r\nBcc: x@example.org"] {
+            let request = AddNotifyChannel { mail: vec![to.into()], ..mail("mail", false) };
+            assert!(matches!(parse(&request), Err(AddressError::Mailbox(_))), "{to}");
+        }
+        let both = AddNotifyChannel { webhook: Some("https://example.org".into()), ..mail("mail", false) };
+        assert_eq!(parse(&both), Err(AddressError::Kind));
+        assert_eq!(webhook_url("example.org/hook"), Err(AddressError::Webhook));
+    }
+
+    #[test]
+    fn webhook_is_shown_without_its_secrets() {
+        let webhook = Some("https://ops:secret@example.org:8443/hooks/token?key=1".into());
+        let target = parse(&AddNotifyChannel { webhook, ..AddNotifyChannel::default() }).unwrap();
+        assert_eq!(server(&target), "https://example.org:8443");
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides when a problem has begun or ended, from samples of the cluster's status.
+//!
+//! A problem's text changes with its figures, so its key is made of its code and its subject. A problem that appears in
+//! one sample only, or is absent from two, is not reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pollux_api::{Problem, ProblemCode};
+
+/// Consecutive samples after which a problem has begun, and has ended.
+const SAMPLES_TO_RAISE: u32 = 2;
+const SAMPLES_TO_CLEAR: u32 = 3;
+/// Most open problems with one code. Further ones, such as the volumes of a lost pool, share a single entry.
+const PER_CODE_MAX: usize = 8;
+
+/// Problems that have begun, with their texts, and the keys of those that have ended.
+pub type ProblemChanges = (BTreeMap<String, String>, BTreeSet<String>);
+
+/// For how many samples each problem has disagreed with the log.
+#[derive(Debug, Default)]
+pub struct ProblemTracker(BTreeMap<String, u32>);
+
+impl ProblemTracker {
+    /// Compares a sample with the problems that are `open` in the log.
+    pub fn update(&mut self, sample: &[Problem], open: &BTreeMap<String, String>) -> ProblemChanges {
+        let mut current = by_key(sample, open);
+        let (new, gone) = (
+            current.keys().filter(|key| !open.contains_key(*key)),
+            open.keys().filter(|key| !current.contains_key(*key)),
+        );
+        self.0 = new
+            .chain(gone)
+            .map(|key| (key.clone(), self.0.get(key).map_or(1, |count| count.saturating_add(1))))
+            .collect();
+        current.retain(|key, _| self.0.get(key).is_some_and(|count| *count >= SAMPLES_TO_RAISE));
+        let cleared = self.0.iter().filter(|(key, count)| open.contains_key(*key) && **count >= SAMPLES_TO_CLEAR);
+        let cleared: BTreeSet<String> = cleared.map(|(key, _)| key.clone()).collect();
+        // The count towards the opposite change starts at zero.
+        self.0.retain(|key, _| !current.contains_key(key) && !cleared.contains(key));
+        (current, cleared)
+    }
+}
+
+fn by_key(sample: &[Problem], open: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut by_code = BTreeMap::<String, BTreeMap<String, &Problem>>::new();
+    // An overdue node is either down or back within seconds.
+    for problem in sample.iter().filter(|it| it.code != ProblemCode::NodeSuspect) {
+        let code = serde_json::json!(problem.code).as_str().unwrap_or_default().to_owned();
+        let key = subject(problem).map_or_else(|| code.clone(), |subject| format!("{code}/{subject}"));
+        by_code.entry(code).or_default().entry(key).or_insert(problem);
+    }
+    let mut current = BTreeMap::new();
+    for (code, problems) in by_code {
+        let mut problems = Vec::from_iter(problems);
+        problems.sort_by_key(|(key, _)| !open.contains_key(key));
+        let rest = problems.split_off(problems.len().min(PER_CODE_MAX));
+        current.extend(problems.into_iter().map(|(key, it)| (key, format!("{}. To do: {}", it.what, it.todo))));
+        if let Some((_, example)) = rest.first() {
+            current.insert(format!("{code}/*"), format!("{} more like this: {}", rest.len(), example.what));
+        }
+    }
+    current
+}
+
+/// The object that has the problem. The other subjects are affected by it, and change while the cluster heals.
+fn subject(problem: &Problem) -> Option<&String> {
+    let it = &problem.subjects;
+    [&it.pools, &it.nodes, &it.volumes, &it.vms].into_iter().find_map(|names| names.iter().min())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The changes after each sample, as `+key` and `-key`.
+    fn changes(samples: &[Vec<Problem>]) -> Vec<String> {
+        let (mut tracker, mut open) = (ProblemTracker::default(), BTreeMap::new());
+        let step = |sample: &Vec<Problem>| {
+            let (raised, cleared) = tracker.update(sample, &open);
+            let words = raised.keys().map(|key| format!("+{key}")).chain(cleared.iter().map(|key| format!("-{key}")));
+            let line = words.collect::<Vec<_>>().join(" ");
+            open.retain(|key, _| !cleared.contains(key));
+            open.extend(raised);
+            line
+        };
+        samples.iter().map(step).collect()
+    }
+
+    #[test]
+    fn problem_is_reported_once_although_it_changes_and_flaps() {
+        let down = |vm: &str| vec![Problem::new(ProblemCode::NodeDown, vm, "").nodes(["n1"]).vms([vm])];
+        let samples =
+            [down("a"), vec![], down("a"), down("b"), vec![], vec![], down("c"), vec![], vec![], vec![], vec![]];
+        assert_eq!(changes(&samples), ["", "", "", "+node_down/n1", "", "", "", "", "", "-node_down/n1", ""]);
+    }
+
+    #[test]
+    fn many_problems_of_one_kind_share_an_entry() {
+        let degraded = |id| Problem::new(ProblemCode::VolumeDegraded, "", "").volumes([format!("v{id}")]);
+        let (late, all): (Vec<_>, Vec<_>) = ((5..500).map(degraded).collect(), (0..500).map(degraded).collect());
+        let changes = changes(&[late.clone(), late, all.clone(), all.clone(), all]);
+        assert_eq!(changes[1].split(' ').count(), PER_CODE_MAX + 1);
+        assert_eq!(changes[2..], ["", "", ""]);
+    }
+}

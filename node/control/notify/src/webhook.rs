@@ -1,0 +1,68 @@
+//! Posts a message as JSON. Redirects are not followed, and the body of the response is not read.
+
+use std::{io, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http_body_util::Full;
+use hyper::{Request, body::Bytes, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
+use pollux_api::NotificationMessage;
+use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+use url::Position;
+
+use crate::{
+    address::{AddressError, bare_host, webhook_url},
+    delivery_error::DeliveryError,
+};
+
+pub(crate) async fn post(url: &str, message: &NotificationMessage) -> Result<(), DeliveryError> {
+    let url = webhook_url(url)?;
+    let (host, port) =
+        url.host().as_ref().map(bare_host).zip(url.port_or_known_default()).ok_or(AddressError::Webhook)?;
+    let mut request = Request::post(&url[Position::BeforePath..Position::AfterQuery])
+        .header(header::HOST, &url[Position::BeforeHost..Position::AfterPort])
+        .header(header::CONTENT_TYPE, "application/json")
+        .header(header::USER_AGENT, concat!("pollux/", env!("CARGO_PKG_VERSION")));
+    if !url.username().is_empty() {
+        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let login: Vec<u8> = percent_decode_str(&login).collect();
+        request = request.header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(login)));
+    }
+    let request = request.body(Full::new(Bytes::from(serde_json::json!(message).to_string())))?;
+
+    let stream = TcpStream::connect((host.as_str(), port)).await?;
+    let stream = if url.scheme() == "https" {
+        let name = ServerName::try_from(host).map_err(|_| AddressError::Webhook)?;
+        let config = tokio::task::spawn_blocking(tls_config).await.map_err(io::Error::other)??;
+        Either::Left(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
+    } else {
+        Either::Right(stream)
+    };
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // If the connection ends first, the request reports its outcome.
+    let drive = async {
+        drop(connection.await);
+        std::future::pending().await
+    };
+    let status = tokio::select! {
+        response = sender.send_request(request) => response?.status(),
+        never = drive => never,
+    };
+    if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
+}
+
+/// Trusts the host's certificate authorities.
+fn tls_config() -> io::Result<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    Ok(builder
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots)
+        .with_no_client_auth())
+}

@@ -1,0 +1,87 @@
+//! What the cluster does without an operator: the settings, the work in progress, and racks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::HealingView;
+
+/// Change cluster settings. Those that are absent stay as they are.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetClusterSettings {
+    /// Whether lost replicas are rebuilt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_rebuild: Option<bool>,
+    /// Seconds for which a replica may be unreachable before it is rebuilt: 10 to 2,592,000. Turns rebuilds on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild_after_s: Option<u64>,
+    /// Whether the cluster balances its hosts by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_balance: Option<bool>,
+}
+
+/// The cluster's settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct ClusterSettingsView {
+    /// True if lost replicas are rebuilt.
+    pub auto_rebuild: bool,
+    /// Seconds for which a replica may be unreachable before it is rebuilt; `null` while rebuilds are off.
+    pub rebuild_after_s: Option<u64>,
+    /// True if the cluster balances its hosts by itself.
+    pub auto_balance: bool,
+    /// Whether healing is paused.
+    pub healing: HealingView,
+    /// Names of the notification channels.
+    pub channels: Vec<String>,
+}
+
+/// Something that the cluster is doing by itself, or is about to do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct HealingTaskView {
+    /// State.
+    pub state: HealingTaskState,
+    /// The task, such as `rebuild a replica of volume data`. Its wording may change.
+    pub what: String,
+    /// The cause or, if it is not running, the reason for that. Its wording may change.
+    pub why: String,
+    /// The affected VM.
+    pub vm: Option<String>,
+    /// The affected volume.
+    pub volume: Option<String>,
+    /// The operation, once it has started.
+    pub operation: Option<String>,
+}
+
+/// State of a [`HealingTaskView`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum HealingTaskState {
+    /// It cannot proceed until something changes.
+    Blocked,
+    /// It is in progress.
+    Running,
+    /// It starts later, without an operator.
+    Waiting,
+    /// A value of a newer daemon.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Put a node into a rack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetNodeRack {
+    /// The rack; `null`: the node shares its rack with no other.
+    #[serde(default)]
+    pub rack: Option<String>,
+}
+
+/// A rack: nodes that may fail together.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RackView {
+    /// Its name.
+    pub name: String,
+    /// Its nodes.
+    pub nodes: Vec<String>,
+    /// What would go wrong if it were lost now; empty: the cluster would survive that.
+    pub risks: Vec<String>,
+}

@@ -1,0 +1,74 @@
+//! `pollux cluster set` and `show`: what the cluster does without an operator.
+
+use std::time::Duration;
+
+use clap::Args;
+use pollux_api::{ClusterSettingsView, SetClusterSettings};
+
+use crate::{
+    CliContext,
+    exit::CliError,
+    output::{format_duration, format_time, list, show},
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux cluster set --rebuild-after 10m --balance auto
+  pollux cluster set --rebuild-after off
+
+Choose a rebuild delay that is longer than a host's reboot: a replica that returns only needs the writes that it has missed.";
+
+/// Arguments of `cluster set`.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct ClusterSetArgs {
+    /// Rebuild a replica in another pool once it has been lost for this long: 10s to 30 days, or `off`.
+    #[arg(long, value_name = "TIME", value_parser = rebuild_delay, allow_hyphen_values = true)]
+    rebuild_after: Option<RebuildDelay>,
+    /// Whether the cluster balances its hosts by itself.
+    #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
+    balance: Option<BalanceModeArg>,
+}
+
+/// `None`: never.
+#[derive(Debug, Clone, Copy)]
+struct RebuildDelay(Option<Duration>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum BalanceModeArg {
+    /// When the gain is worth the migrations, and at most every 30 minutes.
+    Auto,
+    /// Only on `pollux cluster balance`.
+    Off,
+}
+
+fn rebuild_delay(text: &str) -> Result<RebuildDelay, CliError> {
+    if text.trim().eq_ignore_ascii_case("off") {
+        return Ok(RebuildDelay(None));
+    }
+    let time = humantime::parse_duration(text.trim());
+    Ok(RebuildDelay(Some(time.map_err(|_| CliError::usage("give a time from 10s to 30 days, such as 10m, or `off`"))?)))
+}
+
+pub(crate) async fn set(context: &CliContext, verb: &ClusterSetArgs) -> Result<(), CliError> {
+    let request = SetClusterSettings {
+        auto_rebuild: verb.rebuild_after.map(|delay| delay.0.is_some()),
+        rebuild_after_s: verb.rebuild_after.and_then(|delay| Some(delay.0?.as_secs())),
+        auto_balance: verb.balance.map(|mode| mode == BalanceModeArg::Auto),
+    };
+    show(context.format, &context.client.set_settings(&request).await?, text)
+}
+
+pub(crate) fn text(settings: &ClusterSettingsView) -> String {
+    let delay = settings.rebuild_after_s.map(|seconds| format_duration(Duration::from_secs(seconds)));
+    let healing = match (settings.healing.paused_until, settings.healing.despite_storm_until) {
+        (Some(until), _) => format!("paused until {}", format_time(until)),
+        (None, Some(until)) => format!("on; until {} however many hosts fail together", format_time(until)),
+        (None, None) => "on".to_owned(),
+    };
+    list([
+        ("rebuild-after", delay.unwrap_or_else(|| "off".to_owned())),
+        ("balance", if settings.auto_balance { "auto" } else { "off" }.to_owned()),
+        ("healing", healing),
+        ("notifications", if settings.channels.is_empty() { "none".to_owned() } else { settings.channels.join(", ") }),
+    ])
+}

@@ -1,0 +1,126 @@
+//! `pollux notify`: channels that are told about problems and automatic actions.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+};
+
+use clap::{ArgGroup, Args, Subcommand};
+use pollux_api::{AddNotifyChannel, NotifyChannelView};
+
+use super::{
+    CliContext,
+    exit::CliError,
+    output::{show, table},
+    text_file_encoding,
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux notify add ops --mail ops@example.org --smtp mail.example.org
+  pollux notify add chat --webhook https://chat.example.org/hooks/TOKEN
+  pollux notify test ops
+
+A channel is told when a problem of `pollux cluster status` begins and ends, and about each automatic action. Any node may be the sender.";
+
+/// Most bytes that are read from a password file.
+const PASSWORD_BYTES_MAX: u64 = 8_192;
+
+/// Notification commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NotifySubcommand {
+    /// Add a channel: mail or a webhook.
+    #[command(after_help = EXAMPLES)]
+    Add(NotifyAddArgs),
+    /// List all channels.
+    List,
+    /// Send a test message from this node.
+    Test {
+        /// Name of the channel.
+        #[arg(value_name = "CHANNEL")]
+        name: String,
+    },
+    /// Remove a channel.
+    Remove {
+        /// Name of the channel.
+        #[arg(value_name = "CHANNEL")]
+        name: String,
+    },
+}
+
+/// Arguments of `notify add`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("kind").required(true))]
+pub(crate) struct NotifyAddArgs {
+    /// Name of the channel: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
+    #[arg(value_name = "CHANNEL")]
+    name: String,
+    /// A recipient; repeatable, or separated by commas.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', group = "kind", requires = "smtp")]
+    mail: Vec<String>,
+    /// The mail server, as HOST or HOST:PORT. Port 465 uses TLS; port 587, or a login, STARTTLS. To choose, put smtp://,
+    /// starttls:// or smtps:// in front.
+    #[arg(long, value_name = "SERVER", conflicts_with = "webhook")]
+    smtp: Option<String>,
+    /// The sender; by default pollux@ and the domain of the first recipient.
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "webhook")]
+    from: Option<String>,
+    /// The user name for the mail server.
+    #[arg(long, value_name = "TEXT", requires = "smtp_password_file", conflicts_with = "webhook")]
+    smtp_user: Option<String>,
+    /// A file whose first line is the password; `-` is standard input.
+    #[arg(long, value_name = "FILE", requires = "smtp_user")]
+    smtp_password_file: Option<PathBuf>,
+    /// A URL to which each message is posted as JSON. Its field `text` suits Slack and Mattermost.
+    #[arg(long, value_name = "URL", group = "kind")]
+    webhook: Option<String>,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<(), CliError> {
+    let (client, format) = (&context.client, context.format);
+    match verb {
+        NotifySubcommand::Add(NotifyAddArgs { name, mail, smtp, from, smtp_user, smtp_password_file, webhook }) => {
+            let smtp_password = smtp_password_file.as_deref().map(read_password).transpose()?;
+            let channel = client
+                .add_channel(&AddNotifyChannel { name, mail, smtp, from, smtp_user, smtp_password, webhook })
+                .await?;
+            show(format, &channel, |it| {
+                format!("channel {0} is added, through {1}; try it: `pollux notify test {0}`\n", it.name, it.server)
+            })
+        }
+        NotifySubcommand::List => show(format, &client.channels().await?, |all| channel_table(all)),
+        NotifySubcommand::Test { name } => show(format, &client.test_channel(&name).await?, |it| {
+            format!("{} has accepted a test message\n", it.server)
+        }),
+        NotifySubcommand::Remove { name } => {
+            show(format, &client.remove_channel(&name).await?, |_| format!("channel {name} is removed\n"))
+        }
+    }
+}
+
+fn read_password(path: &Path) -> Result<String, CliError> {
+    let refuse = |why: &dyn std::fmt::Display| {
+        CliError::usage(format!("cannot read the password from {}: {why}", path.display()))
+    };
+    let source: Box<dyn io::Read> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path).map_err(|error| refuse(&error))?)
+    };
+    let mut bytes = Vec::new();
+    source.take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| refuse(&error))?;
+    let text = text_file_encoding::decode(&bytes).map_err(|error| refuse(&error.message))?;
+    text.lines()
+        .next()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .ok_or_else(|| refuse(&"its first line is empty"))
+}
+
+fn channel_table(channels: &[NotifyChannelView]) -> String {
+    let row = |it: &NotifyChannelView| {
+        let to = if it.mail.is_empty() { "webhook".to_owned() } else { it.mail.join(", ") };
+        [it.name.clone(), to, it.server.clone(), it.pending.to_string(), it.failure.clone().unwrap_or_default()]
+    };
+    table(["NAME", "TO", "SERVER", "PENDING", "ERROR"], &[3], channels.iter().map(row))
+}

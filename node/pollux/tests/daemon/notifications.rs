@@ -1,0 +1,135 @@
+//! Notifications, sent to a real mail server and to an HTTP server.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::PathBuf,
+    process::{Child, Command},
+    sync::Arc,
+    thread,
+};
+
+use parking_lot::Mutex;
+use pollux_api::{NotificationKind, NotificationMessage};
+
+use crate::harness::{TestCluster, address, wait_until};
+
+/// aiosmtpd, which stores its mail in a maildir.
+struct MailServer {
+    process: Child,
+    maildir: PathBuf,
+}
+
+impl MailServer {
+    fn start(listen: SocketAddr, maildir: PathBuf) -> Self {
+        let mut command = Command::new("/usr/bin/python3");
+        command.args([
+            "-m",
+            "aiosmtpd",
+            "--nosetuid",
+            "--listen",
+            &listen.to_string(),
+            "--class",
+            "aiosmtpd.handlers.Mailbox",
+        ]);
+        let server = Self { process: command.arg(&maildir).spawn().unwrap(), maildir };
+        wait_until("the mail server", || TcpStream::connect(listen), Result::is_ok).unwrap();
+        server
+    }
+
+    /// All mail as one text, without the line breaks of quoted-printable.
+    fn received(&self) -> String {
+        let files = fs::read_dir(self.maildir.join("new")).unwrap();
+        files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap().replace("=\n", "")).collect()
+    }
+}
+
+impl Drop for MailServer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Serves a webhook at `/hook?token=secret`, and collects its messages.
+fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, messages) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
+    let collected = messages.clone();
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            let mut stream = BufReader::new(stream.unwrap());
+            let head: Vec<String> =
+                (&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+            let mut body =
+                vec![0; head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap()];
+            stream.read_exact(&mut body).unwrap();
+            let is_known = head[0].starts_with("POST /hook?token=secret ");
+            collected.lock().extend(is_known.then(|| serde_json::from_slice(&body).unwrap()));
+            write!(stream.get_mut(), "HTTP/1.1 {}\r\n\r\n", if is_known { "204 No Content" } else { "404 Not Found" })
+                .unwrap();
+        }
+    });
+    (address, messages)
+}
+
+#[test]
+fn channels_are_checked_and_keep_their_secrets() {
+    let cluster = TestCluster::new(1);
+    let (webhook, smtp) = (serve_webhook().0, address(9));
+    let server = MailServer::start(smtp, cluster.dir().join("mail"));
+    cluster.run(&format!("notify add ops --mail ops@example.org,oncall@example.org --smtp {smtp}")).success();
+    cluster.run("notify test ops").success();
+    assert!(server.received().contains("X-RcptTo: ops@example.org, oncall@example.org"), "{}", server.received());
+
+    // This server offers no STARTTLS, so it must not get the password.
+    let password = cluster.dir().join("password");
+    fs::write(&password, "\u{feff}secret\r\n").unwrap();
+    let login = format!("--smtp-user ops --smtp-password-file {}", password.display());
+    cluster.run(&format!("notify add tls --mail ops@example.org --smtp {smtp} {login}")).success();
+    cluster.run("notify test tls").failed(4, &["STARTTLS"]);
+    cluster
+        .run(&format!("notify add plain --mail ops@example.org --smtp smtp://{smtp} {login}"))
+        .failed(2, &["unencrypted"]);
+    cluster.run(&format!("notify add chat --webhook http://{webhook}/wrong/secret")).success();
+    let failed = cluster.run("notify test chat").failed(4, &["404"]).err;
+    let shown =
+        ["notify list -o json", "events", "cluster show"].map(|words| cluster.run(words).success().out).concat();
+    assert!(!(failed + &shown).contains("secret"), "{shown}");
+
+    cluster.run(&format!("notify add ops --mail ops@example.org --smtp {smtp}")).failed(4, &["taken"]);
+    cluster.run(&format!("notify add other --mail ops --smtp {smtp}")).failed(2, &["not a mail address"]);
+    cluster.run("notify remove opps").failed(3, &["ops"]);
+}
+
+#[test]
+fn failures_are_reported_once_by_a_new_leader_and_without_a_quorum() {
+    let mut cluster = TestCluster::new(3);
+    let ((webhook, messages), smtp) = (serve_webhook(), address(9));
+    let server = MailServer::start(smtp, cluster.dir().join("mail"));
+    cluster.run(&format!("notify add ops --mail ops@example.org --smtp {smtp}")).success();
+    cluster.run(&format!("notify add chat --webhook http://{webhook}/hook?token=secret")).success();
+    cluster.wait_json("cluster status", |status| status["may_lose"] == 1);
+    let reports = |key: &str| -> Vec<NotificationKind> {
+        let messages = messages.lock();
+        messages
+            .iter()
+            .flat_map(|it| &it.items)
+            .filter(|it| it.problem.as_deref() == Some(key))
+            .map(|it| it.kind)
+            .collect()
+    };
+
+    cluster.stop("n1");
+    wait_until("the mail", || server.received(), |mail| mail.contains("problem: node n1 is down"));
+    wait_until("the webhook", || reports("node_down/n1"), |kinds| !kinds.is_empty());
+    cluster.stop("n2");
+    wait_until("the alert", || reports("no_quorum/n3"), |kinds| !kinds.is_empty());
+    cluster.start("n1");
+    cluster.start("n2");
+    for key in ["no_quorum/n3", "node_down/n1"] {
+        let kinds = wait_until("the end", || reports(key), |kinds| kinds.len() > 1);
+        assert_eq!(kinds, [NotificationKind::Problem, NotificationKind::Resolved], "{key}");
+    }
+}

@@ -1,0 +1,75 @@
+//! The faults of the safety phase, and their end.
+
+use clap::ValueEnum as _;
+use pollux_healing::CANCELLED_HOLD_MS;
+use pollux_state::{Command, ha_settings::HaRestartOverrides, id::NodeId};
+
+use super::{
+    HealingFaultKind,
+    model::{HealingWorld, REBUILD_AFTER_MS},
+};
+
+/// Probability of a fault in each second.
+const FAULT_PERMILLE: u64 = 50;
+
+impl HealingWorld {
+    pub(super) fn inject_fault(&mut self) -> Result<(), String> {
+        let up: Vec<NodeId> = self.hosts.keys().copied().filter(|node| self.is_up(*node)).collect();
+        if up.len() < 3 || !self.rng.chance(FAULT_PERMILLE) {
+            return Ok(());
+        }
+        let (node, now) = (self.rng.pick(&up), self.now);
+        let until = now + 1_000 * self.rng.between(2, REBUILD_AFTER_MS / 500);
+        let (storm, dead) = (
+            self.hosts.len() / 3 + 1,
+            self.hosts.values().filter(|it| it.down.is_some_and(|(_, end)| end == u64::MAX)),
+        );
+        let kinds = [HealingFaultKind::value_variants(), &[HealingFaultKind::Flap; 3]].concat();
+        let kind = self.rng.pick(&kinds);
+        let (victims, until) = match kind {
+            HealingFaultKind::Flap => (vec![node], until),
+            HealingFaultKind::Dead if dead.count() + 3 < self.hosts.len() => (vec![node], u64::MAX),
+            HealingFaultKind::Storm if up.len() >= storm => {
+                self.suspended_until = self.suspended_until.max(until);
+                (up[..storm].to_vec(), until)
+            }
+            HealingFaultKind::PoolFull => {
+                let ballast =
+                    (self.hosts[&node].ballast.0 + self.free(node).saturating_sub(self.rng.below(20)), until + 60_000);
+                self.hosts.entry(node).and_modify(|host| host.ballast = ballast);
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::Election => {
+                self.elected = now;
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::Pause if now >= self.suspended_until => {
+                self.append(
+                    node,
+                    Command::SetHealing { healing: HaRestartOverrides { paused_until: until, despite_storm_until: 0 } },
+                )?;
+                self.suspended_until = until;
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::Cancel => {
+                let Some(op) = self.state.rebuilds().next().map(|it| it.op) else { return Ok(()) };
+                self.append(node, Command::Cancel { op })?;
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::Dead | HealingFaultKind::Storm | HealingFaultKind::Pause => return Ok(()),
+        };
+        self.trace.line(now, format_args!("fault {kind:?} {victims:?} until {until}"));
+        self.outcome.faults.count(kind, []);
+        for victim in victims {
+            self.hosts.entry(victim).and_modify(|host| host.down = Some((now, until)));
+        }
+        Ok(())
+    }
+
+    /// Lets every temporary fault expire. An operator confirms that the dead hosts are dead.
+    pub(super) fn end_faults(&mut self) -> Result<(), String> {
+        self.now += CANCELLED_HOLD_MS;
+        let healing = HaRestartOverrides { paused_until: 0, despite_storm_until: self.now + CANCELLED_HOLD_MS };
+        self.append(NodeId(1), Command::SetHealing { healing }).map(drop)
+    }
+}

@@ -1,0 +1,244 @@
+//! Hosts, pools, the volumes' writers and the leader. Node `n` has the pool `n`; sizes are in GiB, and a tick is a second.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pollux_healing::{
+    Observations, PoolSpace,
+    rebuild::{self, RebuildBlocker, RebuildWait},
+};
+use pollux_state::{
+    ApplyOutcome, ClusterState, Command, Proposal, VolumeCommand,
+    failure_detector::{LivenessVerdict, NodeHealth, RaftLogHealth},
+    feature_level::LEVEL,
+    id::{ClusterId, Incarnation, NodeId, OpId, PoolId, ReplicaId, VolumeId},
+    invariant,
+    node::HostCapabilities,
+    outage_event_dedup::NodeOrQuorumChange,
+    settings::RebuildPolicy,
+    volume::{Volume, VolumeHoldPurpose},
+};
+
+use super::{HealingMilestone, HealingNegativeControl, HealingSimOutcome, HealingSimSettings};
+use crate::{SeededSimRng, address, trace::SimRunTrace};
+
+pub(super) const REBUILD_AFTER_MS: u64 = 30_000;
+const GIB: u64 = 1 << 30;
+const FIRST: Incarnation = Incarnation(1);
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ModelHost {
+    /// The times at which it went down, and at which it returns.
+    pub(super) down: Option<(u64, u64)>,
+    pub(super) pool_size: u64,
+    /// Other software's data in its pool, and the time at which that is deleted.
+    pub(super) ballast: (u64, u64),
+}
+
+pub(super) struct HealingWorld {
+    pub(super) settings: HealingSimSettings,
+    pub(super) rng: SeededSimRng,
+    pub(super) trace: SimRunTrace,
+    pub(super) now: u64,
+    pub(super) elected: u64,
+    /// The end of the storm, or of the user's pause.
+    pub(super) suspended_until: u64,
+    entries: u64,
+    pub(super) state: ClusterState,
+    pub(super) hosts: BTreeMap<NodeId, ModelHost>,
+    /// The data that each replica holds.
+    pub(super) stored: BTreeMap<ReplicaId, u64>,
+    pub(super) outcome: HealingSimOutcome,
+}
+
+pub(super) const fn gib(volume: &Volume) -> u64 {
+    volume.size / GIB
+}
+
+impl HealingWorld {
+    pub(super) fn new(seed: u64, settings: HealingSimSettings) -> Self {
+        let (rng, trace) = (SeededSimRng::new(seed), SimRunTrace::new(settings.print));
+        let (state, hosts, stored, outcome) = Default::default();
+        Self {
+            settings,
+            rng,
+            trace,
+            now: 1_000_000,
+            elected: 0,
+            suspended_until: 0,
+            entries: 0,
+            state,
+            hosts,
+            stored,
+            outcome,
+        }
+    }
+
+    pub(super) fn bootstrap(&mut self) -> Result<(), String> {
+        let (founder, count) = (NodeId(1), self.rng.index(5) + 5);
+        for (index, number) in (0..count).zip(1_u8..) {
+            let (node, name, address, key) =
+                (NodeId(number.into()), format!("n{number}"), address(index), [number; 32]);
+            if node == founder {
+                self.append(founder, Command::Found { cluster: ClusterId([1; 16]), name, address, key })?;
+            } else {
+                self.append(
+                    founder,
+                    Command::AddToken { secret_hash: key, node_name: name.clone(), expires: u64::MAX, witness: false },
+                )?;
+                self.append(founder, Command::Join { secret_hash: key, name, address, key })?;
+            }
+            let facts = HostCapabilities::default().with_level(LEVEL);
+            self.append(node, Command::StartIncarnation { after: Incarnation(0), address, facts })?;
+            self.append(node, Command::AddPool { name: "fast".into(), path: "/srv/fast".into() })?;
+            self.append(founder, Command::SetRack { node, rack: Some(format!("r{}", number % 3)) })?;
+            self.hosts.insert(node, ModelHost { pool_size: self.rng.between(60, 200), ..ModelHost::default() });
+        }
+        self.append(
+            founder,
+            Command::ChangeSettings { rebuild: Some(RebuildPolicy::After(REBUILD_AFTER_MS)), auto_balance: None },
+        )?;
+        (0..2 * count).try_for_each(|number| self.create_volume(format!("v{number}")))
+    }
+
+    fn create_volume(&mut self, name: String) -> Result<(), String> {
+        let (size, hosts) = (self.rng.between(4, 20), self.hosts.len() as u64);
+        let nodes: BTreeSet<NodeId> = (0..3).map(|_| NodeId(self.rng.between(1, hosts))).collect();
+        let pools: Vec<PoolId> =
+            nodes.into_iter().filter(|node| self.free(*node) > size + 15).map(|node| PoolId(node.0)).collect();
+        if let ApplyOutcome::VolumeCreated(volume) =
+            self.append(NodeId(1), Command::CreateVolume { name, size: size * GIB, pools })?
+        {
+            for (replica, it) in self.state.volumes[&volume].replicas.clone() {
+                self.stored.insert(replica, size);
+                self.append(NodeId(it.pool.0), VolumeCommand::ReplicaMade { volume, replica })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        self.hosts[&node].down.is_none()
+    }
+
+    /// The replicas on a node, each with its volume.
+    pub(super) fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&Volume, ReplicaId)> {
+        let all = self.state.volumes.values().flat_map(|volume| volume.replicas.iter().map(move |it| (volume, it)));
+        all.filter(move |(_, (_, it))| it.pool.0 == node.0).map(|(volume, (id, _))| (volume, *id))
+    }
+
+    pub(super) fn stored(&self, replica: ReplicaId) -> u64 {
+        self.stored.get(&replica).copied().unwrap_or_default()
+    }
+
+    pub(super) fn free(&self, node: NodeId) -> u64 {
+        let host = self.hosts[&node];
+        host.pool_size
+            .saturating_sub(host.ballast.0 + self.replicas_on(node).map(|(_, id)| self.stored(id)).sum::<u64>())
+    }
+
+    /// One second. Returns the number of steps that the leader planned. They commit after the writers have acted.
+    pub(super) fn tick(&mut self) -> Result<usize, String> {
+        for (node, host) in self.hosts.clone() {
+            let down = host.down.filter(|(_, until)| self.now < *until);
+            let ballast = if self.now < host.ballast.1 { host.ballast } else { (0, 0) };
+            self.hosts.insert(node, ModelHost { down, ballast, ..host });
+            if down.is_some() != self.state.availability.down.contains(&node) {
+                let what = if down.is_some() { NodeOrQuorumChange::Down(node) } else { NodeOrQuorumChange::Up(node) };
+                self.append(NodeId(1), Command::Observed { what })?;
+            }
+        }
+        let plan =
+            rebuild::plan_with(&self.state, &self.observe(), self.settings.control.map(HealingNegativeControl::defect));
+        if plan.waiting.values().any(|wait| matches!(wait, RebuildWait::Blocked(RebuildBlocker::NoPool(_)))) {
+            self.outcome.milestones.reach(HealingMilestone::NoPool);
+        }
+        for volume in Vec::from_iter(self.state.volumes.keys().copied()) {
+            self.run_writer(volume)?;
+        }
+        for (step, _) in &plan.steps {
+            self.append(NodeId(1), step.clone())?;
+        }
+        self.now += 1_000;
+        Ok(plan.steps.len())
+    }
+
+    fn observe(&self) -> Observations {
+        let mut seen = Observations { now: self.now, ..Observations::default() };
+        for (&node, host) in &self.hosts {
+            let silent_ms = host.down.map_or(0, |(since, _)| self.now - since.max(self.elected));
+            let verdict = if host.down.is_some() { LivenessVerdict::Down } else { LivenessVerdict::Alive };
+            seen.nodes.insert(
+                node,
+                NodeHealth { node, verdict, silent_ms, incarnation: Some(FIRST), log: RaftLogHealth::Well },
+            );
+            if host.down.is_none() {
+                let (size, free) = (host.pool_size * GIB, self.free(node) * GIB);
+                let replicas = self.replicas_on(node).map(|(_, id)| (id, self.stored(id) * GIB)).collect();
+                seen.pools.insert(
+                    PoolId(node.0),
+                    PoolSpace { size, free, is_full: free == 0, replicas, ..PoolSpace::default() },
+                );
+            }
+        }
+        seen
+    }
+
+    /// The volume's writer drops the replicas that are down, and copies one GiB to each that lacks data.
+    fn run_writer(&mut self, id: VolumeId) -> Result<(), String> {
+        let volume = self.state.volumes[&id].clone();
+        let (generation, version) = (volume.generation, volume.version);
+        let node_of = |replica: &ReplicaId| NodeId(volume.replicas[replica].pool.0);
+        let Some(writer) = self.state.writer(&volume).map(|it| it.node).filter(|node| self.is_up(*node)) else {
+            let hold = VolumeCommand::HoldVolume {
+                volume: id,
+                expect: generation,
+                incarnation: FIRST,
+                purpose: VolumeHoldPurpose::Copy,
+            };
+            return self.state.idle_volume_maintainer(&volume).map_or(Ok(()), |node| self.append(node, hold).map(drop));
+        };
+        if !volume.set.iter().any(|it| self.is_up(node_of(it))) {
+            return Ok(());
+        }
+        for (&replica, it) in &volume.replicas {
+            let node = node_of(&replica);
+            let (by, step) = match (volume.set.contains(&replica), self.is_up(node)) {
+                (true, false) => (
+                    writer,
+                    VolumeCommand::LeaveSet { volume: id, replica, generation, version, why: "no response".into() },
+                ),
+                (false, true) if !it.made => (node, VolumeCommand::ReplicaMade { volume: id, replica }),
+                (false, true) if self.free(node) == 0 => continue,
+                (false, true) if self.stored(replica) < gib(&volume) => {
+                    *self.stored.entry(replica).or_default() += 1;
+                    continue;
+                }
+                (false, true) if self.rng.chance(400) => {
+                    (writer, VolumeCommand::JoinSet { volume: id, replica, generation, version })
+                }
+                _ => continue,
+            };
+            self.append(by, step)?;
+        }
+        Ok(())
+    }
+
+    /// Adds an entry to the log, and judges it.
+    pub(super) fn append(&mut self, by: NodeId, command: impl Into<Command>) -> Result<ApplyOutcome, String> {
+        self.entries += 1;
+        let (id, trigger) = (OpId(self.rng.bytes()), Some("simulated".to_owned()));
+        let proposal = Proposal { id, by, at: self.now, user: None, trigger, command: command.into() };
+        let before = self.state.clone();
+        let outcome =
+            self.state.apply_with(&self.settings.rules.clone().unwrap_or_default(), self.entries, &proposal).outcome;
+        self.trace.line(self.now, format_args!("{by} {:?} => {outcome:?}", proposal.command));
+        if self.settings.rules.is_none() {
+            let step = invariant::check(&before, &self.state, &proposal, &outcome);
+            step.and_then(|()| self.state.check()).map_err(|violation| format!("the state machine: {violation}"))?;
+        }
+        if !matches!(outcome, ApplyOutcome::Refused(_)) {
+            self.judge(&before, &proposal.command)?;
+        }
+        Ok(outcome)
+    }
+}

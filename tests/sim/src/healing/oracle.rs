@@ -1,0 +1,90 @@
+//! Judges the log's entries by the model's truth.
+
+use std::collections::BTreeSet;
+
+use pollux_healing::rebuild::COPIES_PER_NODE_MAX;
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{NodeId, ReplicaId},
+    volume::Volume,
+};
+
+use super::{
+    HealingMilestone,
+    model::{HealingWorld, REBUILD_AFTER_MS, gib},
+};
+
+fn node_of(volume: &Volume, replica: ReplicaId) -> NodeId {
+    NodeId(volume.replicas[&replica].pool.0)
+}
+
+fn ensure(holds: bool, volume: &Volume, what: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(format!("volume {}: {what}", volume.name)) }
+}
+
+impl HealingWorld {
+    /// Checks an entry that was accepted.
+    pub(super) fn judge(&mut self, before: &ClusterState, command: &Command) -> Result<(), String> {
+        for (old, new) in before.volumes.values().zip(self.state.volumes.values()) {
+            let complete = |it: &Volume| it.replicas.values().filter(|replica| !replica.filling).count();
+            let keeps_synced = old.set.iter().all(|id| new.replicas.contains_key(id));
+            ensure(keeps_synced && complete(new) >= complete(old), new, "its redundancy was lowered")?;
+            ensure(
+                self.state.wanted_replicas(new) == before.wanted_replicas(old),
+                new,
+                "its wanted replicas have changed",
+            )?;
+            ensure(
+                new.set.difference(&old.set).all(|id| self.stored(*id) == gib(new)),
+                new,
+                "an incomplete replica is in sync",
+            )?;
+            let nodes: BTreeSet<NodeId> = new.replicas.keys().map(|id| node_of(new, *id)).collect();
+            ensure(nodes.len() == new.replicas.len(), new, "two of its replicas are on one node")?;
+        }
+        let Command::Volume(command) = command else { return Ok(()) };
+        if let VolumeCommand::BeginRebuild { volume, from, pool, .. } = command {
+            self.judge_begin(&before.volumes[volume], *from, NodeId(pool.0))?;
+        } else if let VolumeCommand::AbortRebuild { .. } = command {
+            self.outcome.milestones.reach(HealingMilestone::Aborted);
+        } else if let VolumeCommand::JoinSet { volume, replica, .. } = command
+            && let Some(rebuild) = before.rebuild_of(*volume).filter(|_| self.state.rebuild_of(*volume).is_none())
+        {
+            self.outcome.milestones.reach(if rebuild.to == *replica {
+                HealingMilestone::Rebuilt
+            } else {
+                HealingMilestone::OldReplicaWon
+            });
+        }
+        Ok(())
+    }
+
+    fn judge_begin(&self, volume: &Volume, from: Option<ReplicaId>, to: NodeId) -> Result<(), String> {
+        ensure(self.now >= self.suspended_until, volume, "a rebuild began while healing was suspended")?;
+        let lost = from.map(|from| self.hosts[&node_of(volume, from)]);
+        let is_due = lost.is_none_or(|host| host.down.is_none_or(|(since, _)| self.now - since >= REBUILD_AFTER_MS));
+        ensure(is_due, volume, "a rebuild began before the delay had passed")?;
+        ensure(self.stays_below_mark(to, 0), volume, "a rebuild will fill a pool beyond its warning mark")?;
+        let has_source = |it: &Volume| it.set.iter().any(|id| self.is_up(node_of(it, *id)));
+        let copies = self.replicas_on(to).filter(|(it, id)| it.replicas[id].filling && has_source(it)).count();
+        ensure(copies <= COPIES_PER_NODE_MAX, volume, "a node receives too many copies at once")
+    }
+
+    /// True if a tenth of a node's pool stays free once its copies have finished, and so much more is added.
+    fn stays_below_mark(&self, node: NodeId, more: u64) -> bool {
+        let unwritten: u64 = self.replicas_on(node).map(|(it, id)| gib(it) - self.stored(id)).sum();
+        self.free(node).saturating_sub(unwritten + more) * 10 > self.hosts[&node].pool_size
+    }
+
+    /// Each volume that has survived has all its replicas again, unless no host has room for another.
+    pub(super) fn check_recovered(&self) -> Result<(), String> {
+        self.state.volumes.values().try_for_each(|volume| {
+            let nodes: BTreeSet<NodeId> =
+                volume.set.iter().map(|id| node_of(volume, *id)).filter(|it| self.is_up(*it)).collect();
+            let is_spare =
+                |node: &NodeId| self.is_up(*node) && !nodes.contains(node) && self.stays_below_mark(*node, gib(volume));
+            let is_done = nodes.len() >= self.state.wanted_replicas(volume) || !self.hosts.keys().any(is_spare);
+            ensure(nodes.is_empty() || is_done, volume, "it has not regained its replicas")
+        })
+    }
+}

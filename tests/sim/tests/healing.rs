@@ -1,0 +1,39 @@
+//! The rebuild simulation on fixed seeds, and its negative controls.
+
+use pollux_sim::healing::{HealingNegativeControl, HealingSimSettings, run};
+use pollux_state::ApplySafetyChecks;
+
+use crate::sum_seeds;
+
+/// Seeds of the daily run; `pollux-sim` runs more.
+const SEEDS: u64 = 30;
+
+#[test]
+fn rebuilds_restore_redundancy_and_come_to_rest() {
+    let total = sum_seeds(SEEDS, |seed| run(seed, &HealingSimSettings::default()));
+    assert!(total.milestones.by_name().values().all(|times| *times > 0), "too little happened: {total:?}");
+}
+
+fn assert_detected(settings: &HealingSimSettings, rule: &str) {
+    let failure = (0..HealingNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
+    let failure = failure.expect("the simulation did not detect the defect");
+    assert!(failure.what.contains(rule), "detected by the wrong rule: {failure}");
+}
+
+#[test]
+fn detects_lost_replica_removed_before_the_new_one_is_in_sync() {
+    let rules = Some(ApplySafetyChecks::without_rebuild_wait());
+    assert_detected(&HealingSimSettings { rules, ..Default::default() }, "redundancy was lowered");
+}
+
+#[test]
+fn detects_rebuilds_beyond_their_limits() {
+    for (control, rule) in [
+        (HealingNegativeControl::NoDelay, "before the delay"),
+        (HealingNegativeControl::NoReservations, "warning mark"),
+        (HealingNegativeControl::NoSuspension, "suspended"),
+        (HealingNegativeControl::NoBudget, "too many copies"),
+    ] {
+        assert_detected(&HealingSimSettings { control: Some(control), ..Default::default() }, rule);
+    }
+}

@@ -1,0 +1,56 @@
+//! With two links between the nodes, the failure of either costs nothing.
+
+use pollux_lab::LabPort;
+use pollux_system_tests::{SETTLE, TestCluster, exit, wait_until};
+use serde_json::Value;
+
+/// The bytes that a node has sent on an interface.
+fn sent_bytes(cluster: &TestCluster, node: &str, interface: &str) -> u64 {
+    let output = cluster
+        .host(node)
+        .command(&["cat", &format!("/sys/class/net/{interface}/statistics/tx_bytes")])
+        .output()
+        .unwrap();
+    String::from_utf8(output.stdout).unwrap().trim().parse().unwrap()
+}
+
+#[test]
+fn lockstep_and_disk_writes_continue_when_either_link_fails() {
+    let cluster = TestCluster::start_with_two_links(3);
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    guest.start_disk_workload(2048, 200);
+    cluster.enable_lockstep("n1");
+    let [main, second] = ["cluster0", "storage0"].map(|interface| sent_bytes(&cluster, "n1", interface));
+    assert!(second > 5 * main, "the memory went over the second link: {second} bytes, and {main} over the first");
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+    let status = || -> Value { cluster.run("n3", "cluster status").json() };
+    let events = || -> Value { cluster.run("n3", "events").json() };
+    let before = (status()["term"].clone(), events());
+
+    for port in [LabPort::Link1, LabPort::Link0] {
+        cluster.lab().set_plugged("n1", port, false).unwrap();
+        let is_reported = |status: &Value| {
+            status["problems"][0]["code"] == "link_down" && status["problems"][0]["subjects"]["nodes"][0] == "n1"
+        };
+        wait_until("the problem", status, is_reported);
+        guest.wait_disk_progress(SETTLE);
+        cluster.heal();
+        cluster.wait_healthy();
+    }
+    // Sessions outlive their link.
+    let _ = cluster.run("n3", "node link remove n2 1").code(exit::OK);
+    guest.wait_disk_progress(SETTLE);
+    let (term, mut after) = (status()["term"].clone(), events());
+    after["events"].as_array_mut().unwrap().pop();
+    assert_eq!((term, &after["events"]), (before.0, &before.1["events"]), "no election, lost pair or resync");
+    cluster
+        .run("n3", "node link add n2 10.79.0.99")
+        .assert_refused(exit::USAGE, &["n2 cannot listen on 10.79.0.99:7700"]);
+
+    // Negative control: without a second link, the same failure isolates the secondary.
+    cluster.lab().set_plugged("n2", LabPort::Link0, false).unwrap();
+    cluster.wait_vm("n1", "the pair to end", |vm| vm.secondary.is_none());
+    guest.check_disk();
+    monitor.finish().assert_nothing_lost(&boot);
+}

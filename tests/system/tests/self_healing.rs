@@ -1,0 +1,89 @@
+//! VMs regain their redundancy, and leave hosts that cannot serve them, without an operator (safety rules 29 and 30).
+
+use pollux_lab::LabPort;
+use pollux_system_tests::{SETTLE, TestCluster, Vm, exit, wait_for};
+
+#[test]
+fn protected_vm_leaves_a_host_without_uplink() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    guest.start_disk_workload(2048, 100);
+    cluster.enable_lockstep("n1");
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+    let unplug = |node| cluster.lab().set_plugged(node, LabPort::Uplink, false).unwrap();
+
+    unplug("n1");
+    cluster.wait_running_on("n2");
+    assert_eq!(guest.boot_id(), boot);
+
+    // The last host with an uplink has no replica, so one follows the VM.
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
+    unplug("n2");
+    cluster.wait_running_on("n3");
+    cluster.wait_in_sync("n3", "data", &["n1", "n3"]);
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_disk();
+    monitor.finish().assert_nothing_lost(&boot);
+
+    unplug("n3");
+    cluster.wait_vm("n1", "the VM to be reported", |vm| vm.cut_off.is_some());
+    wait_for("the explanation", SETTLE, || {
+        let why = cluster.run("n1", "vm why web").out;
+        if why.contains("no other host would be better") { Ok(()) } else { Err(why) }
+    });
+    assert_eq!(cluster.vm("n1", "web").owner(), "n3");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn vm_survives_a_second_failure_after_the_rebuild() {
+    let cluster = TestCluster::start(5);
+    let (guest, mut boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    let _ = cluster.run("n5", "cluster set --rebuild-after 10s").code(exit::OK);
+    let _: Vm = cluster.run("n5", "vm protect web restart").json();
+    guest.start_disk_workload(2048, 100);
+
+    for (dead, replicas) in [("n1", ["n2", "n3"]), ("n2", ["n3", "n4"])] {
+        guest.wait_disk_progress(SETTLE);
+        let flushed = guest.flush_disk();
+        cluster.kill(dead);
+        boot = guest.wait_reboot(&boot, SETTLE);
+        assert!(guest.adopt_disk(2048) >= flushed);
+        guest.start_disk_workload(2048, 100);
+        cluster.wait_in_sync("n5", "data", &replicas);
+    }
+    guest.check_disk();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn protected_vm_leaves_a_host_whose_log_disk_hangs() {
+    let cluster = TestCluster::start(3);
+    let log = cluster.small_log("n1", 64 << 20);
+    cluster.wait_healthy();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
+    let hanging = log.freeze();
+    let _ = cluster.run("n3", "cluster set --rebuild-after 10s");
+    cluster.wait_running_on("n2");
+    assert_eq!(guest.boot_id(), boot);
+    drop(hanging);
+    cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn vm_follows_its_data_when_its_pool_is_lost() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
+    let _ = cluster.run("n3", "cluster set --rebuild-after 10s").code(exit::OK);
+    guest.start_disk_workload(2048, 100);
+
+    std::fs::remove_dir_all(cluster.pool_dir("n1")).unwrap();
+    cluster.wait_in_sync("n3", "data", &["n2", "n3"]);
+    let _ = cluster.wait_running_elsewhere("n3", "n1");
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_disk();
+}

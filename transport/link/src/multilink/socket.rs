@@ -1,0 +1,95 @@
+//! The socket that QUIC uses. Until the cluster has a second link, it only passes calls on to the main socket.
+
+use std::{
+    io::{self, IoSliceMut},
+    net::{SocketAddr, UdpSocket},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use quinn::{
+    AsyncUdpSocket, UdpPoller,
+    udp::{RecvMeta, Transmit},
+};
+
+use super::router::LinkRouter;
+
+#[derive(Debug)]
+pub(crate) struct MultiLinkSocket {
+    main: Arc<dyn AsyncUdpSocket>,
+    router: Arc<LinkRouter>,
+}
+
+impl MultiLinkSocket {
+    /// `main_handle` is a duplicate of the main socket, unless that is simulated.
+    pub(crate) fn new(main: Arc<dyn AsyncUdpSocket>, main_handle: Option<UdpSocket>) -> io::Result<Self> {
+        Ok(Self { router: Arc::new(LinkRouter::new(main.clone(), main_handle)?), main })
+    }
+
+    pub(crate) fn router(&self) -> Arc<LinkRouter> {
+        self.router.clone()
+    }
+}
+
+impl Drop for MultiLinkSocket {
+    fn drop(&mut self) {
+        self.router.close();
+    }
+}
+
+impl AsyncUdpSocket for MultiLinkSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(MultiLinkPoller { main: self.main.clone().create_io_poller(), router: self.router() })
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if !self.router.is_enabled() {
+            return self.main.try_send(transmit);
+        }
+        self.router.send(transmit);
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.router.receiver.register(context.waker());
+        if self.router.is_enabled() {
+            self.router.poll_recv(context, buffers, metas)
+        } else {
+            self.main.poll_recv(context, buffers, metas)
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.router.local)
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        if self.router.is_enabled() { self.router.max_transmit_segments() } else { self.main.max_transmit_segments() }
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.main.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.main.may_fragment()
+    }
+}
+
+#[derive(Debug)]
+struct MultiLinkPoller {
+    main: Pin<Box<dyn UdpPoller>>,
+    router: Arc<LinkRouter>,
+}
+
+impl UdpPoller for MultiLinkPoller {
+    fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.router.is_enabled() { Poll::Ready(Ok(())) } else { self.main.as_mut().poll_writable(context) }
+    }
+}
