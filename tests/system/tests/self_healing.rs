@@ -19,6 +19,7 @@ fn protected_vm_leaves_a_host_without_uplink() {
 
     // The last host with an uplink has no replica, so one follows the VM.
     let _: Vm = cluster.run("n3", "vm protect web restart").json();
+    let _ = cluster.run("n3", "cluster set --rebuild-after 10s").code(exit::OK);
     unplug("n2");
     cluster.wait_running_on("n3");
     cluster.wait_in_sync("n3", "data", &["n1", "n3"]);
