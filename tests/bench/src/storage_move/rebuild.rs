@@ -9,13 +9,27 @@ use super::{BenchDiskMigrator, MIB, image, measure, pollux_volume_move::PolluxSt
 use crate::{
     self_healing::wait_until,
     testbed::BenchTestbed,
-    vm_with_volume::{DISK, create_pools},
+    vm_with_volume::{DISK, create_pools, pool_on},
 };
 
 /// The guest's requests per second.
 const RATE: u64 = 200;
 
 struct RebuildingVm<'a>(&'a BenchTestbed, PolluxStorageBenchVm<'a>);
+
+impl<'a> RebuildingVm<'a> {
+    /// Gives the disk a second replica, and kills its host while rebuilds are off.
+    fn lose_replica(testbed: &'a BenchTestbed, vm: PolluxStorageBenchVm<'a>) -> Result<Self> {
+        let third = testbed.third.name();
+        testbed.pollux(&["cluster", "set", "--rebuild-after", "off"])?;
+        testbed.pollux(&["volume", "replica", "add", DISK, &pool_on(third)])?;
+        wait_until("the second replica", || Ok(testbed.pollux(&["volume", "show", DISK])?["health"] == "ready"))?;
+        testbed.lab.kill(third)?;
+        let silent_ms = || Ok::<_, anyhow::Error>(testbed.pollux(&["node", "show", third])?["silent_ms"].as_u64());
+        wait_until("the rebuild delay", || Ok(silent_ms()? > Some(12_000)))?;
+        Ok(Self(testbed, vm))
+    }
+}
 
 impl BenchDiskMigrator for RebuildingVm<'_> {
     fn migrate_disk(&mut self) -> Result<Duration> {
@@ -27,17 +41,20 @@ impl BenchDiskMigrator for RebuildingVm<'_> {
             )
         };
         let earlier = rebuilds()?;
-        testbed.pollux(&["volume", "set", DISK, "--replicas", "2"])?;
+        testbed.pollux(&["cluster", "set", "--rebuild-after", "10s"])?;
         let ended = || {
             Ok::<_, anyhow::Error>(rebuilds()?.into_iter().find(|it| !earlier.contains(it) && !it["result"].is_null()))
         };
         wait_until("the rebuild", || Ok(ended()?.is_some()))?;
         let json = ended()?.unwrap_or_default();
         ensure!(json["result"] == "succeeded", "the rebuild ended as {json}");
-        json["copy"]["copy_ms"].as_u64().map(Duration::from_millis).with_context(|| format!("no statistics: {json}"))
+        let times = json["started"].as_u64().zip(json["ended"].as_u64());
+        let took = times.map(|(started, ended)| Duration::from_millis(ended.saturating_sub(started)));
+        took.with_context(|| format!("the rebuild has no times: {json}"))
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {
+        self.0.lab.start(self.0.third.name())?;
         Box::new(self.1).destroy()
     }
 }
@@ -51,7 +68,7 @@ pub(crate) fn compare_rebuild(testbed: &BenchTestbed, runs: u32, size_mib: u64) 
     for run in 1..=runs {
         let start = || PolluxStorageBenchVm::start(testbed, &image, None);
         let (rebuilt, moved) = (
-            measure(testbed, Box::new(RebuildingVm(testbed, start()?)), RATE)?,
+            measure(testbed, Box::new(RebuildingVm::lose_replica(testbed, start()?)?), RATE)?,
             measure(testbed, Box::new(start()?), RATE)?,
         );
         eprintln!("bench: {run}/{runs} rebuild     {rebuilt}\nbench: {run}/{runs} volume move {moved}");
