@@ -70,6 +70,22 @@ impl LogEntryApplier<'_> {
         Err(Refusal::volume(volume, why))
     }
 
+    /// Removes a rebuild's new replica instead of letting it join, if the old one is still in sync: the volume would
+    /// keep both. Returns the new version of the set.
+    pub(super) fn drop_needless_rebuild(&mut self, id: VolumeId, joining: ReplicaId) -> Result<Option<u64>, Refusal> {
+        let volume = self.volume(id)?;
+        let Some(Rebuild { op, from: Some(from), to, .. }) = self.state.rebuild_of(id) else { return Ok(None) };
+        if to != joining || !volume.set.contains(&from) {
+            return Ok(None);
+        }
+        let location = self.state.replica_location(volume, from);
+        let text = format!("volume {} needs no rebuild: its replica in {location} is in sync", volume.name);
+        let version = self.volume_mut(id)?.remove_replicas(|replica| replica == to);
+        self.end_operation(op, OperationResult::Cancelled);
+        self.rebuild_event(id, op, text);
+        Ok(Some(version))
+    }
+
     /// Ends the rebuild, if any, that `joined` decides by entering the in-sync set. The caller has raised the version.
     pub(super) fn settle_rebuild(&mut self, id: VolumeId, joined: ReplicaId) -> Result<(), Refusal> {
         let Some(Rebuild { op, from, to, .. }) = self.state.rebuild_of(id) else { return Ok(()) };
@@ -82,11 +98,6 @@ impl LogEntryApplier<'_> {
                 (Some(to), OperationResult::Cancelled, text)
             }
             _ if joined != to => return Ok(()),
-            Some((from, old)) if volume.set.contains(&from) => {
-                let text =
-                    format!("volume {name} has a new replica in {location}; the one in {old} is in sync, and stays");
-                (None, OperationResult::Rebuilt, text)
-            }
             Some((from, old)) => {
                 let text = format!("volume {name} has a new replica in {location}; the one in {old} was removed");
                 (Some(from), OperationResult::Rebuilt, text)

@@ -171,6 +171,9 @@ impl LogEntryApplier<'_> {
         if volume.set.contains(&replica) {
             return Err(Refusal::volume(volume, format!("its replica in {location} is in sync already")));
         }
+        if let Some(version) = self.drop_needless_rebuild(id, replica)? {
+            return Ok(ApplyOutcome::Set(version));
+        }
         self.replica_mut(id, replica)?.filling = false;
         let version = self.volume_mut(id)?.change_set(|set| {
             set.insert(replica);

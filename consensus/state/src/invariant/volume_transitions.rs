@@ -240,7 +240,8 @@ impl ClusterStateTransition<'_> {
     fn is_surplus_of_rebuild(&self, old: &Volume, id: ReplicaId) -> bool {
         let Some(rebuild) = self.before.rebuild_of(old.id).filter(|_| !old.set.contains(&id)) else { return false };
         if let Command::Volume(VolumeCommand::JoinSet { replica, .. }) = self.proposal.command {
-            return [(Some(id), replica), (Some(replica), id)].contains(&(rebuild.from, rebuild.to));
+            let is_needless = (id, replica) == (rebuild.to, id) && rebuild.from.is_some_and(|it| old.set.contains(&it));
+            return is_needless || [(Some(id), replica), (Some(replica), id)].contains(&(rebuild.from, rebuild.to));
         }
         id == rebuild.to
             && matches!(self.proposal.command, Command::Cancel { op } | Command::Volume(VolumeCommand::AbortRebuild { op, .. }) if op == rebuild.op)

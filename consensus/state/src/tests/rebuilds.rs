@@ -47,7 +47,8 @@ fn rebuild_never_removes_an_in_sync_replica() {
     cluster.begin(N1, rebuild(Some(R2), 1));
     cluster.accept(N3, replica_created(R3));
     cluster.accept(N1, join_set(R3, 2, 2));
-    assert_eq!(cluster.set().2, [R1, R2, R3]);
+    assert_eq!(cluster.set().2, [R1, R2]);
+    assert_eq!(replicas(&cluster), (vec![R1, R2], 2), "the new one is not needed");
 }
 
 #[test]

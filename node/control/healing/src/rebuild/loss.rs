@@ -43,18 +43,18 @@ impl LossDetector<'_> {
     }
 
     pub(super) fn loss(&self, volume: &Volume, id: ReplicaId) -> Option<ReplicaLoss> {
-        let (why, for_ms) = self.fault(volume, id).filter(|_| !self.has_survived_rebuild(volume, id))?;
+        let (why, for_ms) = self.fault(volume, id)?;
         let node = self.state.node_of_replica(volume, id).and_then(|node| self.state.nodes.get(&node));
         let delay_ms = self.delay_ms() + if node.is_some_and(|it| it.drain.is_some()) { DRAINED_DELAY_MS } else { 0 };
         Some(ReplicaLoss { why, due_in_ms: delay_ms.saturating_sub(for_ms) })
     }
 
-    /// True if the replica stayed in sync throughout its own replacement, so that another would only add a copy.
-    fn has_survived_rebuild(&self, volume: &Volume, id: ReplicaId) -> bool {
+    /// True if the replica stayed in sync through a rebuild in the last `ms` milliseconds, so that it does work.
+    fn has_survived_rebuild(&self, volume: &Volume, id: ReplicaId, ms: u64) -> bool {
         volume.set.contains(&id)
             && self.state.operations.values().any(|it| {
                 matches!(it.kind, OperationKind::Rebuild { from, .. } if from == Some(id))
-                    && matches!(it.ended, Some((_, OperationResult::Rebuilt)))
+                    && matches!(it.ended, Some((at, OperationResult::Cancelled)) if self.seen.now.abs_diff(at) <= ms)
             })
     }
 
@@ -86,7 +86,9 @@ impl LossDetector<'_> {
         if replica.failed.is_some() {
             return Some((format!("the replica in {} has failed", place()), degraded_ms.unwrap_or(u64::MAX)));
         }
-        if let Some(ms) = self.seen.failed_pools.get(&replica.pool) {
+        if let Some(ms) = self.seen.failed_pools.get(&replica.pool)
+            && !self.has_survived_rebuild(volume, id, *ms)
+        {
             return Some((format!("pool {} has failed", place()), degraded_ms.unwrap_or_default().max(*ms)));
         }
         if volume.set.contains(&id) {

@@ -48,6 +48,7 @@ fn volumes_of_a_vm_go_to_one_node_even_if_it_is_busy() {
     let volumes = [(); 3].map(|()| cluster.add_volume(&[1, 2]));
     cluster.run_vm(1, &volumes, Protection::Restart);
     cluster.kill(2, DELAY_MS);
+    volumes.iter().for_each(|volume| cluster.evict(*volume, 2));
     assert_eq!(cluster.start_rebuilds(), [(volumes[0], 3), (volumes[1], 3)]);
     assert_eq!(wait(&cluster, volumes[2]), "queued behind other copies");
     cluster.finish_rebuilds();
@@ -120,6 +121,20 @@ fn rebuild_stops_when_an_in_sync_replica_returns() {
     cluster.start_rebuilds();
     assert_eq!(cluster.state.volumes[&data].replicas.len(), 2);
     assert_eq!(plan(&cluster.state, &cluster.seen), RebuildPlan::default());
+}
+
+#[test]
+fn replica_that_stays_in_sync_in_a_failed_pool_is_copied_only_once() {
+    let mut cluster = TestCluster::new(4);
+    let volume = cluster.add_volume(&[1, 2]);
+    cluster.run_vm(1, &[volume], Protection::Restart);
+    cluster.seen.pools.remove(&PoolId(2));
+    cluster.seen.failed_pools.insert(PoolId(2), DELAY_MS);
+    assert_eq!(cluster.start_rebuilds(), [(volume, 3)]);
+    cluster.finish_rebuilds();
+    assert_eq!((cluster.start_rebuilds(), cluster.state.volumes[&volume].replicas.len()), ([].into(), 2));
+    cluster.kill(2, DELAY_MS);
+    assert_eq!(cluster.start_rebuilds(), [(volume, 3)]);
 }
 
 #[test]
