@@ -175,7 +175,10 @@ async fn inject(client: &ApiClient, request: &InjectFault) -> Result<(), ApiErro
         time::sleep(POLL_INTERVAL).await;
     };
     let until = now_ms().saturating_add(request.for_ms).saturating_add(PERMISSION_MARGIN_MS);
-    let covers = |it: &ChaosPermissionView| it.left > 0 && it.until > until;
+    // A node that replaces a dead one is not in an earlier permission.
+    let covers = |it: &ChaosPermissionView| {
+        it.left > 0 && it.until > until && request.node.iter().all(|node| it.nodes.contains(node))
+    };
     if !permission.as_ref().is_some_and(covers) {
         let operator = OPERATOR.to_owned();
         if permission.is_some() {
