@@ -1,5 +1,7 @@
 //! A lab with racks, in which hardware fails permanently and is replaced.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 
 use crate::{
@@ -12,6 +14,8 @@ pub const SITE_NODES: u8 = 6;
 const RACKS: [&str; 3] = ["a", "b", "c"];
 /// The shortest delay that a cluster accepts. Some temporary faults last longer, and some end before it.
 const REBUILD_AFTER: &str = "10s";
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RunningLabTestbed {
     pub(super) fn set_up_site(&self) -> Result<()> {
@@ -19,6 +23,19 @@ impl RunningLabTestbed {
             self.run_checked(0, &to_args(&["node", "set", host.name(), "--rack", rack]))?;
         }
         self.run_checked(0, &to_args(&["cluster", "set", "--rebuild-after", REBUILD_AFTER]))
+    }
+
+    /// Retries, because the cluster refuses until the node has been silent for some seconds.
+    fn remove_dead_node(&self, node: &str) -> Result<()> {
+        let (started, remove) =
+            (Instant::now(), to_args(&["node", "remove", node, "--lost", "--operator", "chaos", "--yes"]));
+        loop {
+            let result = self.run_checked(0, &remove);
+            if result.is_ok() || self.interrupt.is_set() || started.elapsed() > REMOVE_TIMEOUT {
+                return result;
+            }
+            self.interrupt.sleep(RETRY_INTERVAL);
+        }
     }
 
     /// Replaces a node's lost pools with empty ones, or its dead host with a new node in the same rack.
@@ -32,7 +49,7 @@ impl RunningLabTestbed {
             return self.add_pools(via);
         }
         let rack = inventory.nodes().iter().find(|it| it.name == node).and_then(|it| it.rack.as_deref());
-        self.run_checked(0, &to_args(&["node", "remove", node, "--lost", "--operator", "chaos", "--yes"]))?;
+        self.remove_dead_node(node)?;
         let new = self.lab.add_node()?;
         self.run_checked(0, &to_args(&["node", "set", &new, "--rack", rack.context("the dead node has no rack")?]))?;
         self.disks.add_node(&new)?;
