@@ -129,6 +129,8 @@ pub struct Mirror {
     credit: i64,
     /// Size of the next piece to copy or compare, in bytes.
     piece_bytes: u64,
+    /// Little data is copied at a time, so that the guest's requests do not queue behind it.
+    is_copy_window_small: bool,
     comparison: Option<ReplicaCompareState>,
     hash: RangeDigestAlgorithm,
     /// Requests whose state has changed.
@@ -259,6 +261,7 @@ impl Mirror {
             last_copy: 0,
             credit: 0,
             piece_bytes: limits.copy_bytes,
+            is_copy_window_small: false,
             comparison: None,
             hash: RangeDigestAlgorithm::Blake3,
             touched: Vec::new(),
@@ -445,7 +448,22 @@ impl Mirror {
 
     /// Maximum number of pieces copied or compared concurrently.
     fn pieces_max(&self) -> usize {
-        if self.piece_bytes > self.limits.copy_bytes { self.limits.copies_max.min(2) } else { self.limits.copies_max }
+        let is_few = self.is_copy_window_small || self.piece_bytes > self.limits.copy_bytes;
+        if is_few { self.limits.copies_max.min(2) } else { self.limits.copies_max }
+    }
+
+    /// The size of the next piece to copy, in bytes. Holes are no load, so their pieces stay large.
+    fn copy_piece_bytes(&self) -> u64 {
+        if self.is_copy_window_small && self.piece_bytes == self.limits.copy_bytes {
+            (self.piece_bytes / 2).next_multiple_of(crate::bitmap::DIRTY_CHUNK_BYTES)
+        } else {
+            self.piece_bytes
+        }
+    }
+
+    /// Trades the speed of copying for the guest's latency, or back.
+    pub fn set_small_copy_window(&mut self, is_small: bool) {
+        self.is_copy_window_small = is_small;
     }
 
     fn stop(&mut self, reason: MirrorStopReason, fx: &mut Vec<MirrorEffect>) {

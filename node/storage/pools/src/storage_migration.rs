@@ -156,7 +156,7 @@ impl NodeStorage {
     pub(super) async fn drive_migration(self, id: VolumeId, generation: Generation, handle: VolumeHandle) {
         let mut applied = self.0.consensus.watch();
         let mut compared: Option<(OpId, u64)> = None;
-        let mut limited: Option<u64> = None;
+        let (mut limited, mut was_rebuilding) = (None, false);
         let (mut finish, mut progress) = (VolumeMoveFinishDedup::default(), VolumeCopyStallDetector::default());
         loop {
             let state = applied.borrow_and_update().state.clone();
@@ -166,6 +166,10 @@ impl NodeStorage {
             if limit != limited {
                 handle.set_resync_limit(limit).await;
                 limited = limit;
+            }
+            let is_rebuilding = it.replicas.values().any(|replica| replica.filling) && state.rebuild_of(id).is_some();
+            if std::mem::replace(&mut was_rebuilding, is_rebuilding) != is_rebuilding {
+                handle.set_background_copy(is_rebuilding).await;
             }
             match (it.moving, it.migration_stage()) {
                 (Some(moving), Some(StorageMigrationStage::Comparing)) if compared != Some((moving.op, it.version)) => {

@@ -54,7 +54,7 @@ impl Mirror {
                 }
                 // A large piece may never be free of writes.
                 let is_free = |run: &Range<u64>| !self.ranges.conflicts(run, false);
-                let large = self.next_missing(to, from, self.piece_bytes).filter(is_free);
+                let large = self.next_missing(to, from, self.copy_piece_bytes()).filter(is_free);
                 let run = large.or_else(|| self.next_missing(to, from, self.limits.copy_bytes));
                 let Some(run) = run.filter(|run| run.end > from) else { break };
                 from = run.end;

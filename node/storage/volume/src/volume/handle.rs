@@ -66,6 +66,8 @@ pub(super) enum VolumeControlRequest {
     Relinquish,
     /// Limit copying to this many bytes per second; `None`: as fast as the guest permits.
     CopyRate(Option<u64>),
+    /// Whether the guest's latency matters more than the speed of copying.
+    BackgroundCopy(bool),
     /// Read from these replicas first.
     Prefer(Vec<ReplicaId>),
     /// The log has decided that the volume has this size.
@@ -172,6 +174,12 @@ impl VolumeHandle {
         let _ = self.control.send(VolumeControlRequest::CopyRate(limit)).await;
     }
 
+    /// While this is set, less data is copied at a time whenever the guest uses the volume.
+    pub async fn set_background_copy(&self, is_background: bool) {
+        // A volume that has ended copies nothing.
+        let _ = self.control.send(VolumeControlRequest::BackgroundCopy(is_background)).await;
+    }
+
     /// Sends a request and waits for its reply. `None`: the volume is no longer in use, or has dropped the request.
     pub(super) async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> VolumeControlRequest) -> Option<T> {
         let (sender, reply) = oneshot::channel();
@@ -201,6 +209,7 @@ impl Volume {
     pub(super) fn on_control(&mut self, command: VolumeControlRequest) {
         match command {
             VolumeControlRequest::CopyRate(limit) => self.throttle.limit = limit,
+            VolumeControlRequest::BackgroundCopy(is_background) => self.throttle.is_background = is_background,
             VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::Prefer(prefer)),
             VolumeControlRequest::Grow { size, done } => self.grow(size, done),
             VolumeControlRequest::Flush { done } => {

@@ -309,6 +309,7 @@ impl Volume {
         if let Some(oldest) = self.pending.values().find_map(|open| open.since) {
             self.throttle.record_latency(oldest.elapsed());
         }
+        self.mirror.set_small_copy_window(self.throttle.wants_small_window(self.last_request));
         let credit = self.throttle.credit(now.saturating_sub(self.last_tick), self.last_request);
         self.last_tick = now;
         self.stop_unwatched_comparison();

@@ -35,6 +35,8 @@ const CREDIT_MS_MAX: Millis = 3 * TICK_MS;
 pub(super) struct ResyncThrottle {
     /// A user's limit, in bytes per second.
     pub(super) limit: Option<u64>,
+    /// The copy is a rebuild, for which no user waits.
+    pub(super) is_background: bool,
     /// Bytes that this volume may copy by now and that the node has not granted yet.
     pub(super) owed: u64,
     /// The pending request for bandwidth from the node.
@@ -54,7 +56,17 @@ pub(super) struct ResyncThrottle {
 impl ResyncThrottle {
     pub(super) fn new() -> Self {
         let (rate, busy_time) = (BUSY_BYTES_S, Duration::ZERO);
-        Self { limit: None, owed: 0, grant: None, rate, last_requests: 0, busy_since: None, busy_time, backoff_ms: 0 }
+        Self {
+            limit: None,
+            is_background: false,
+            owed: 0,
+            grant: None,
+            rate,
+            last_requests: 0,
+            busy_since: None,
+            busy_time,
+            backoff_ms: 0,
+        }
     }
 
     /// A read or write of the guest has taken this long, or has so far.
@@ -62,6 +74,12 @@ impl ResyncThrottle {
         if time >= SLOW_IO_THRESHOLD {
             self.backoff_ms = SHARED_MS;
         }
+    }
+
+    /// True if a background copy competes with the guest, which has made `requests` so far. Call it before
+    /// [`Self::credit`].
+    pub(super) fn wants_small_window(&self, requests: u64) -> bool {
+        self.is_background && requests != self.last_requests
     }
 
     /// Call this with the new state whenever copying may have begun or ended.
