@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use pollux_state::id::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     consensus::Consensus,
@@ -43,17 +43,9 @@ pub(crate) async fn run(consensus: Consensus) {
         let open = open && consensus.lost_entries().borrow().is_none();
         consensus.raft().runtime_config().elect(open);
         let timing = consensus.timing();
-        let turn = match &state {
-            PolledRaftElectionState::Known(local) if open => {
-                local.campaign_time(consensus.node().0, &witnesses(&consensus), timing)
-            }
-            PolledRaftElectionState::Known(_) | PolledRaftElectionState::Unknown | PolledRaftElectionState::Stopped => {
-                None
-            }
-        };
         // The core may not have reported this node's candidacy yet.
         let again = campaigned_at.is_none_or(|at| at.elapsed() > timing.election_max);
-        if open && again && turn.is_some_and(|at| at <= Instant::now()) {
+        if open && again && is_its_turn(&consensus).await {
             campaigned_at = Some(Instant::now());
             tracing::info!("the leader is unresponsive: starting an election");
             // A stopped core is detected elsewhere.
@@ -64,6 +56,16 @@ pub(crate) async fn run(consensus: Consensus) {
             changed = core.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Asks the core afresh: this node may have voted for another during the pre-vote, and would now depose the winner.
+async fn is_its_turn(consensus: &Consensus) -> bool {
+    let (raft, log, timing) = (consensus.raft(), consensus.log(), consensus.timing());
+    let Ok(Ok(local)) = timeout(timing.heartbeat, LeaderAndVoters::query(&raft, &log, timing.lease())).await else {
+        return false;
+    };
+    let turn = local.campaign_time(consensus.node().0, &witnesses(consensus), timing);
+    !local.leading && turn.is_some_and(|at| at <= Instant::now())
 }
 
 fn witnesses(consensus: &Consensus) -> BTreeSet<u64> {
