@@ -589,6 +589,10 @@ impl GuestDrives {
     /// Ends the drives; when this returns, this machine uses no volume.
     pub(super) async fn shutdown(&self) {
         self.stop.cancel();
+        if self.state().handed_over {
+            // A request that QEMU sent after the handover, as each `stop` does, would wait for the guest's return.
+            join_all(self.open_volumes().iter().map(|volume| volume.finish(FLUSH_TIMEOUT))).await;
+        }
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -789,6 +793,20 @@ mod tests {
         assert!(handovers.is_empty());
         drives.shutdown().await;
         assert!(drives.hand_over(Bytes::new()).await.is_err(), "the machine has ended");
+    }
+
+    #[tokio::test]
+    async fn a_flush_after_the_handover_does_not_block_the_shutdown() {
+        let (drives, _node, (_directory, qemu)) = one_disk();
+        drives.open(Generation(5)).await.unwrap();
+        drives.hand_over(Bytes::new()).await.unwrap();
+        let handshake = [&b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x06"[..], &[0; 6]].concat();
+        let flush = [&b"\x25\x60\x95\x13\0\0\0\x03"[..], &[0; 20]].concat();
+        rustix::io::write(&qemu, &[handshake, flush].concat()).unwrap();
+        let mut status = drives.open_volumes().remove(0).status();
+        status.wait_for(|status| status.pending == 1).await.unwrap();
+
+        assert!(tokio::time::timeout(Duration::from_secs(10), drives.shutdown()).await.is_ok());
     }
 
     /// The volumes that an epoch names.

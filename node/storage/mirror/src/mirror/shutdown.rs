@@ -17,10 +17,17 @@ use super::{
 use crate::{
     handover_seal::MirrorHandoverSeal,
     inputs_and_effects::{MirrorEffect, MirrorInput},
-    request::ReplicaOpError,
+    request::{GuestIoRequest, ReplicaOpError},
 };
 
 impl Mirror {
+    /// True from a successful [`MirrorInput::Seal`] until [`MirrorInput::Unseal`]. Requests wait meanwhile, until that or
+    /// [`MirrorInput::Finish`].
+    #[must_use]
+    pub const fn is_sealed(&self) -> bool {
+        self.sealed
+    }
+
     /// Confirms that all members are equal, if they are. From then on no replica gets a request.
     pub(super) fn seal(&mut self, generation: Generation, fx: &mut Vec<MirrorEffect>) {
         if let Some(reason) = self.seal_blocker() {
@@ -115,11 +122,16 @@ impl Mirror {
             | MirrorInput::Active(_)
             | MirrorInput::StartResync { .. } => {}
             MirrorInput::Compare { .. } | MirrorInput::Fenced => {}
-            MirrorInput::Credit(_)
-            | MirrorInput::Holes { .. }
-            | MirrorInput::Tick
-            | MirrorInput::Finish
-            | MirrorInput::Release { .. } => {}
+            MirrorInput::Credit(_) | MirrorInput::Holes { .. } | MirrorInput::Tick | MirrorInput::Release { .. } => {}
+            // The guest will not return.
+            MirrorInput::Finish => {
+                let fail = |(request, _): (GuestIoRequest, _)| MirrorEffect::Reply {
+                    request: request.id,
+                    result: Err(ReplicaOpError::Fenced),
+                };
+                fx.extend(self.waiting.drain(..).map(fail));
+                self.blocked_count = 0;
+            }
             MirrorInput::Added { replica } => self.add_replica(replica),
             MirrorInput::Removed { replica } => self.remove_replica(replica, fx),
             MirrorInput::Prefer(prefer) => self.prefer = prefer,

@@ -275,6 +275,9 @@ impl Volume {
 
     /// True if there is something to do; [`Volume::settled`] then has the result.
     fn start_finish(&mut self) -> bool {
+        if self.mirror.is_sealed() {
+            self.apply(MirrorInput::Finish);
+        }
         if self.peers.suspended || self.stopped.is_some() || self.settled == Some(true) {
             return false;
         }

@@ -369,6 +369,9 @@ impl BlockBackend for Volume {
                 return self.done.push(DiskOpCompletion { tag, result });
             }
         };
+        if self.mirror.is_sealed() {
+            tracing::info!(volume = self.name, ?kind, "a request after the handover waits for the guest's return");
+        }
         // It may have to wait, and the next tick notices that.
         self.tick_soon();
         self.settled = None;
