@@ -5,8 +5,9 @@ use alloc::{
     string::String,
 };
 
-/// The time without a link after which an uplink is lost.
-const NO_LINK_MS: u64 = 900;
+/// The time without a link after which an uplink is lost. A failover must be complete by TCP's third retransmission, after
+/// 1.4 s: the fourth comes only after 3 s.
+const NO_LINK_MS: u64 = 390;
 /// The same if the port or the bridge itself is gone, as it is for a moment when the network configuration is reloaded.
 const MISSING_MS: u64 = 10_000;
 /// The time for which a lost uplink must be connected before its host gets VMs again.
@@ -72,12 +73,12 @@ mod tests {
 
     use super::*;
 
-    /// Whether the uplink counts as lost at the end of each period, which is given in half seconds.
+    /// Whether the uplink counts as lost at the end of each period, which is given in samples of 200 ms.
     fn lost_after(periods: &[(Option<bool>, u64)]) -> Vec<bool> {
         let (mut tracker, mut now, in_use) = (UplinkTracker::default(), 0, ["br0".into()].into());
         let period = |&(connected, samples): &(Option<bool>, u64)| {
             for _ in 0..samples {
-                now += 500;
+                now += 200;
                 tracker.update(
                     now,
                     &connected.map(|it| ("br0".into(), it)).into_iter().collect(),
@@ -93,12 +94,12 @@ mod tests {
     #[test]
     fn flapping_uplink_stays_lost_until_it_is_stable() {
         let (up, down) = (Some(true), Some(false));
-        let lost = lost_after(&[(up, 1), (down, 2), (up, 1), (down, 3), (up, 50), (down, 1), (up, 50), (up, 11)]);
+        let lost = lost_after(&[(up, 1), (down, 2), (up, 1), (down, 3), (up, 140), (down, 1), (up, 140), (up, 11)]);
         assert_eq!(lost, [false, false, false, true, true, true, true, false]);
     }
 
     #[test]
     fn missing_port_counts_only_if_there_was_one() {
-        assert_eq!(lost_after(&[(None, 100), (Some(true), 1), (None, 10), (None, 11)]), [false, false, false, true]);
+        assert_eq!(lost_after(&[(None, 100), (Some(true), 1), (None, 40), (None, 11)]), [false, false, false, true]);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Interval between samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Never returns, except on a witness.
 pub(crate) async fn run(daemon: &DaemonContext) {
