@@ -20,6 +20,7 @@ use crate::{
     command::{ApplyOutcome, Refusal},
     feature_level::SUCCESSORS_SINCE,
     id::{Generation, NodeId, OpId, Owner, VmId},
+    node::Node,
     operation::{MigrationReport, Operation, OperationKind, OperationResult},
     text_sanitizing::sanitize,
     vm::{DesiredVmState, LockstepPair, PairReplacementNode, PairRole, Protection, Vm},
@@ -64,10 +65,14 @@ impl ClusterState {
         if is_cut_off(&secondary.node) && !is_cut_off(&owner.node) {
             return Some(ReplaceSecondaryReason::LostUplink);
         }
-        vm.terms
-            .second_node
-            .filter(|preferred| ![owner.node, secondary.node].contains(preferred) && !is_cut_off(preferred))
-            .map(ReplaceSecondaryReason::Prefers)
+        if let Some(preferred) = vm.terms.second_node {
+            let is_due = ![owner.node, secondary.node].contains(&preferred) && !is_cut_off(&preferred);
+            return is_due.then_some(ReplaceSecondaryReason::Prefers(preferred));
+        }
+        let (host, other) = (self.nodes.get(&owner.node)?, self.nodes.get(&secondary.node)?);
+        let is_better =
+            |node: &Node| !node.shares_rack_with(host) && self.unsynced_volume_on(&vm.spec, node.id).is_none();
+        (host.shares_rack_with(other) && self.hosts().any(is_better)).then_some(ReplaceSecondaryReason::SameRack)
     }
 
     /// True if a storage migration is about to remove the last in-sync replica of one of the volumes of `vm` from
@@ -124,6 +129,8 @@ pub enum ReplaceSecondaryReason {
     LosesReplica,
     /// Its node has lost an uplink that the VM needs. It stays until another node can replace it.
     LostUplink,
+    /// It shares the owner's rack, and a node in another has the VM's volumes. It stays until such a node can replace it.
+    SameRack,
     /// A user prefers this node. The secondary stays until that node can replace it.
     Prefers(NodeId),
 }

@@ -20,6 +20,19 @@ fn vms_that_run_apart_prefer_different_racks() {
 }
 
 #[test]
+fn a_secondary_leaves_the_owners_rack_unless_a_user_chose_it() {
+    let (mut cluster, _) = super::lockstep_pairs::protected();
+    let same_rack = Some(crate::ReplaceSecondaryReason::SameRack);
+    for (racks, reason) in [(["a", "b", "b"], None), (["a", "a", "a"], None), (["a", "a", "b"], same_rack)] {
+        set_racks(&mut cluster, racks);
+        assert_eq!(cluster.state.replace_reason(cluster.web()), reason, "{racks:?}");
+    }
+    let terms = LockstepPolicy { second_node: Some(N2), ..LockstepPolicy::default() };
+    cluster.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms });
+    assert_eq!(cluster.state.replace_reason(cluster.web()), None);
+}
+
+#[test]
 fn rack_with_all_replicas_and_most_voters_is_not_survived() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     cluster.accept(N1, protect(Protection::Restart));

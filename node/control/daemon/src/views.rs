@@ -205,7 +205,7 @@ impl ApiViewBuilder<'_> {
                 | ReplaceSecondaryReason::LosesReplica
                 | ReplaceSecondaryReason::LostUplink,
             ) => true,
-            None => false,
+            Some(ReplaceSecondaryReason::SameRack) | None => false,
         };
         api::SecondaryView {
             node: self.node_name(pair.secondary.node),

@@ -233,6 +233,10 @@ async fn pair(
     if let Some(ReplaceSecondaryReason::Prefers(preferred)) = replace {
         candidates.retain(|node| node.id == preferred);
     }
+    if replace == Some(ReplaceSecondaryReason::SameRack) {
+        let host = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
+        candidates.retain(|node| host.is_some_and(|host| !host.shares_rack_with(node)));
+    }
     // The node that the user prefers comes first, the one that failed last comes at the end.
     candidates.sort_by_key(|node| {
         (vm.terms.second_node.is_some_and(|preferred| preferred != node.id), avoid == Some(node.id))

@@ -45,6 +45,17 @@ impl ClusterInventory {
             let trouble = vm.trouble.as_deref().unwrap_or("no error");
             return Some(format!("VM {} is {} and {} ({trouble})", vm.name, vm.phase, vm.runtime));
         }
+        let rack = |node: &str| self.nodes().iter().find(|it| it.name == node)?.rack.as_deref();
+        if let Some(own) = vm.node.as_deref().and_then(rack)
+            && vm.secondary.as_ref().is_some_and(|secondary| rack(&secondary.node) == Some(own))
+            && self
+                .volumes
+                .iter()
+                .filter(|volume| volume.vm.as_ref() == Some(&vm.name))
+                .all(|volume| volume.replicas.iter().any(|replica| rack(&replica.node) != Some(own)))
+        {
+            return Some(format!("VM {} and its secondary are both in rack {own}", vm.name));
+        }
         vm.at_risk.then(|| format!("VM {} would not survive a host failure", vm.name))
     }
 
