@@ -15,7 +15,7 @@ const IDLE_ROUND_MS: u64 = 1_000;
 const SUSPECT_MS_MAX: u64 = 2_000;
 /// The number of rounds by which a failed link is behind.
 const FAILED_ROUNDS: u64 = 3;
-/// Traffic returns to a link that has worked for this long. A failure is reported after the same time.
+/// Traffic returns to a link that lost probes once it has worked for this long. A failure is reported after the same time.
 const SETTLE_MS: u64 = 3_000;
 /// The fallback order. The main link comes last, to keep bulk traffic away from consensus.
 const FALLBACK: [u8; LINKS_MAX as usize] = [1, 2, 3, 0];
@@ -28,6 +28,8 @@ struct Path {
     answered_round: u64,
     /// The first and the last time at which it was seen to have failed.
     failed: Option<(u64, u64)>,
+    /// It skipped a round during that failure. If not, its probes only waited behind bulk traffic.
+    lost_probes: bool,
 }
 
 /// The links that this node and one peer have in common.
@@ -85,6 +87,7 @@ impl PathHealth {
         if round <= self.round
             && let Some(path) = self.path_mut(link).filter(|path| round > path.answered_round)
         {
+            path.lost_probes |= round > path.answered_round + 1;
             path.answered_round = round;
             self.answered_at = Some(now);
             self.on_received(link);
@@ -117,8 +120,9 @@ impl PathHealth {
             let Some(path) = self.path_mut(link) else { continue };
             path.failed = match path.failed {
                 failed if has_failed => Some((failed.map_or(now, |(first, _)| first), now)),
-                failed => failed.filter(|(_, last)| now.saturating_sub(*last) < SETTLE_MS),
+                failed => failed.filter(|(_, last)| path.lost_probes && now.saturating_sub(*last) < SETTLE_MS),
             };
+            path.lost_probes &= path.failed.is_some();
             if has_failed {
                 self.on_received(link);
             }
@@ -201,6 +205,18 @@ mod tests {
         peer.run(50, &[1], Some(1));
         peer.run(50, &[1], Some(1));
         assert_eq!(peer.route(1), 1, "a link that has only just returned is better than none");
+    }
+
+    #[test]
+    fn traffic_returns_at_once_to_a_link_whose_probes_were_only_late() {
+        let mut peer = Peer::new();
+        peer.run(4_000, &[0, 1, 2], None);
+        let answered = peer.health.round;
+        peer.run(50, &[0, 2], Some(1));
+        assert_eq!(peer.route(1), 2);
+        (answered + 1..=peer.health.round).for_each(|round| peer.health.on_echo(1, round, peer.now));
+        peer.run(1, &[0, 1, 2], None);
+        assert_eq!(peer.route(1), 1);
     }
 
     #[test]
