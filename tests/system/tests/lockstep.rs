@@ -228,8 +228,11 @@ fn skipped_page_is_detected_and_resent(cluster: &TestCluster, guest: &TestGuestC
     // One that is written again after its epoch is sent with the next.
     let forgotten = |contents: &&str| {
         let skip = FailpointGuard::arm(cluster, owner, Failpoint::SkipPage);
-        guest.request(&format!("FILL 16 {contents}"));
-        wait_true("a page to be skipped", || skip.is_consumed());
+        // Only a large epoch skips a page, and a slow guest may spread a fill over many small ones.
+        wait_true("a page to be skipped", || {
+            guest.request(&format!("FILL 16 {contents}"));
+            skip.is_consumed()
+        });
         Some(cluster.run("n3", "vm verify web")).filter(|found| found.code != exit::OK)
     };
     let found = ["text", "random"].iter().cycle().take(10).find_map(forgotten);
