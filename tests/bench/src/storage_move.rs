@@ -35,8 +35,8 @@ use crate::{
 const BLOCKS: u64 = 7_680;
 const _: () =
     assert!((BLOCKS << 12) + (1 << 20) < image::DATA_OFFSET, "the guest's blocks must lie in a hole of the image");
-/// Time for which the guest writes before a migration.
-const WARM_UP: Duration = Duration::from_secs(1);
+/// Time for which the guest writes before a migration: about as long as during it, so that the percentiles compare.
+const WARM_UP: Duration = Duration::from_secs(6);
 /// Longest wait for an answer of the guest's.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;

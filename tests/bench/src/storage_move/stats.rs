@@ -18,7 +18,7 @@ pub(crate) struct StorageMoveSample {
     /// Until both were in sync. Pollux then compares them.
     pub(super) synced: Duration,
     pub(super) wire_bytes: u64,
-    /// 99th percentile guest write latency in the second before the migration, and during it.
+    /// 99th percentile guest write latency before the migration, and during it.
     pub(super) idle_p99_us: u64,
     pub(super) p99_us: u64,
     pub(super) longest_ms: u64,
