@@ -55,6 +55,8 @@ pub struct Vm {
     pub at_risk: bool,
     /// Its lockstep secondary.
     pub secondary: Option<Secondary>,
+    /// The node that a user chose for its secondary.
+    pub second_node: Option<String>,
     /// Its addresses, as reported by the guest agent.
     #[serde(default)]
     pub addresses: Option<Vec<String>>,

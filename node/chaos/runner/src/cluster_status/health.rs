@@ -3,7 +3,13 @@
 use pollux_api::ProblemCode;
 use serde_json::json;
 
-use crate::{cluster_status::inventory::ClusterInventory, lab::guest_definitions::LabVmDefinition};
+use crate::{
+    cluster_status::{
+        cli_json::{Node, Vm, in_sync_nodes},
+        inventory::ClusterInventory,
+    },
+    lab::guest_definitions::LabVmDefinition,
+};
 
 impl ClusterInventory {
     /// Describes the first problem found, if any.
@@ -45,18 +51,24 @@ impl ClusterInventory {
             let trouble = vm.trouble.as_deref().unwrap_or("no error");
             return Some(format!("VM {} is {} and {} ({trouble})", vm.name, vm.phase, vm.runtime));
         }
-        let rack = |node: &str| self.nodes().iter().find(|it| it.name == node)?.rack.as_deref();
-        if let Some(own) = vm.node.as_deref().and_then(rack)
-            && vm.secondary.as_ref().is_some_and(|secondary| rack(&secondary.node) == Some(own))
-            && self
-                .volumes
-                .iter()
-                .filter(|volume| volume.vm.as_ref() == Some(&vm.name))
-                .all(|volume| volume.replicas.iter().any(|replica| rack(&replica.node) != Some(own)))
-        {
-            return Some(format!("VM {} and its secondary are both in rack {own}", vm.name));
+        if let Some(rack) = self.needlessly_shared_rack(vm) {
+            return Some(format!("VM {} and its secondary are both in rack {rack}", vm.name));
         }
         vm.at_risk.then(|| format!("VM {} would not survive a host failure", vm.name))
+    }
+
+    /// The rack that `vm` shares with its secondary, although no user chose that node and a host in another rack
+    /// has all of the VM's volumes.
+    fn needlessly_shared_rack(&self, vm: &Vm) -> Option<&str> {
+        let rack_of = |node: &str| self.nodes().iter().find(|it| it.name == node)?.rack.as_deref();
+        let rack = rack_of(vm.node.as_deref()?)?;
+        let has_all_volumes = |node: &str| {
+            let mut volumes = self.volumes.iter().filter(|volume| volume.vm.as_ref() == Some(&vm.name));
+            volumes.all(|volume| in_sync_nodes(volume).contains(node))
+        };
+        let is_better = |node: &Node| node.rack.as_deref() != Some(rack) && has_all_volumes(&node.name);
+        let is_shared = rack_of(&vm.secondary.as_ref()?.node) == Some(rack);
+        (is_shared && vm.second_node.is_none() && self.nodes().iter().any(is_better)).then_some(rack)
     }
 
     fn volume_problem(&self) -> Option<String> {
@@ -88,6 +100,21 @@ mod tests {
         };
         assert_eq!(first_problem(ProblemCode::PoolSpaceLow), None);
         assert!(first_problem(ProblemCode::PoolFull).is_some());
+    }
+
+    #[test]
+    fn shared_rack_is_a_problem_only_if_the_leader_could_avoid_it() {
+        let first_problem = |third_rack: &str, second_node: Option<&str>| {
+            let mut inventory = healthy_cluster();
+            for (node, rack) in inventory.clusters[0].nodes.iter_mut().zip(["a", "a", third_rack]) {
+                node.rack = Some(rack.into());
+            }
+            inventory.vms[0].second_node = second_node.map(Into::into);
+            inventory.first_problem()
+        };
+        assert!(first_problem("b", None).is_some_and(|problem| problem.contains("both in rack a")));
+        assert_eq!(first_problem("a", None), None);
+        assert_eq!(first_problem("b", Some("n2")), None);
     }
 
     #[test]
