@@ -29,15 +29,16 @@ impl ReplicatedLog for ConsensusWithMetrics {
     }
 
     async fn propose_until_decided(&self, proposal: Proposal) -> AppliedEntry {
+        // First, because the caller drops this future if it sees the new state before the outcome.
+        if !replayed_proposals::pauses().is_empty() {
+            #[expect(clippy::disallowed_methods, reason = "nothing waits for a test's replayed proposal")]
+            tokio::spawn(replay_proposal(self.0.clone(), proposal.clone()));
+        }
         let started = Instant::now();
-        let applied = self.0.propose_until_applied(proposal.clone()).await;
+        let applied = self.0.propose_until_applied(proposal).await;
         let refused = matches!(applied.outcome, ApplyOutcome::Refused(_));
         let outcome = if refused { ProposalOutcomeMetricLabel::Refused } else { ProposalOutcomeMetricLabel::Applied };
         metrics::record_proposal(started.elapsed(), outcome);
-        if !refused && !replayed_proposals::pauses().is_empty() {
-            #[expect(clippy::disallowed_methods, reason = "nothing waits for a test's replayed proposal")]
-            tokio::spawn(replay_proposal(self.0.clone(), proposal));
-        }
         applied
     }
 
@@ -50,10 +51,15 @@ impl ReplicatedLog for ConsensusWithMetrics {
     }
 }
 
-/// Test hook: replays a proposal under new IDs, which defeats deduplication.
+/// Test hook: replays an accepted proposal under new IDs, which defeats deduplication.
 async fn replay_proposal(log: Consensus, mut proposal: Proposal) {
+    let first = proposal.id;
     for pause in replayed_proposals::pauses() {
         tokio::time::sleep(*pause).await;
+        // Under its own ID it only returns its outcome.
+        if proposal.id == first && log.propose_until_applied(proposal.clone()).await.outcome.into_result().is_err() {
+            return;
+        }
         proposal.id.0[0] = proposal.id.0[0].wrapping_add(1);
         let outcome = log.propose_until_applied(proposal.clone()).await.outcome;
         tracing::info!(?proposal.command, ?outcome, "replayed a proposal for a test");
