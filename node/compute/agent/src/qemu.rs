@@ -79,6 +79,9 @@ struct QemuMachineFactory {
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
     tasks: TaskTracker,
+    /// Held for each step of putting a guest into huge pages, so that all guests together use at most one CPU for that.
+    /// Lock order: this, then a guest's tracker.
+    collapsing: Mutex<()>,
     /// Number of trials so far.
     trials: AtomicU64,
     /// Set once this node may use volumes.
@@ -140,6 +143,7 @@ impl QemuGuestLauncher {
             uefi: UefiImages::read(firmware),
             virtio: Mutex::default(),
             tasks: TaskTracker::new(),
+            collapsing: Mutex::default(),
             trials: AtomicU64::new(0),
             disks: OnceLock::new(),
             kept_guests: OnceLock::new(),
@@ -244,6 +248,7 @@ impl QemuMachineFactory {
         self.roster.register(&guest);
         let over = guest.stopped.clone();
         self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().monitor_agent()));
+        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().maintain_huge_pages()));
         self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().forward_events(request.events)));
         Ok(guest)
     }

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use crate::{
     DirtyTrackingUnsupported, GuestMemory, PAGE, PageSet,
-    proc_maps::{ProcMapsEntry, mappings_of},
+    proc_maps::{ProcMapsEntry, mappings_in},
     sys::{self, PagemapScanAction, PagemapScanRegion},
 };
 
@@ -28,6 +28,9 @@ const SPANS_MAX: usize = 512;
 
 /// Mappings of one guest's memory in one process. QEMU has one; more than this is not QEMU.
 const MAPPINGS_MAX: usize = 64;
+
+/// Memory that is unregistered with one call. The guest's page faults wait for each call, about 3 ms at this size.
+const UNREGISTER_BYTES: usize = 256 << 20;
 
 /// The tracking of a QEMU's writes failed.
 #[derive(Debug, thiserror::Error)]
@@ -70,8 +73,8 @@ pub struct DirtyPageScanReport {
     pub took: Duration,
 }
 
-/// Tracks the writes of one process to one guest memory, from [`attach`](Self::attach) until it is dropped. That
-/// closes the userfaultfd, which removes the write overhead.
+/// Tracks the writes of one process to one guest memory, from [`attach`](Self::attach) until it is stopped or
+/// dropped. Dropping it closes the userfaultfd, which cannot be obtained again.
 #[derive(Debug)]
 pub struct DirtyTracker {
     pid: i32,
@@ -98,14 +101,12 @@ impl DirtyTracker {
             .map_err(|source| DirtyTrackingError::Unsupported { pid, source })?;
         let proc = |file| move |source| DirtyTrackingError::Proc { pid, file, source };
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).map_err(proc("pagemap"))?;
-        let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(proc("maps"))?;
+        let mappings = mappings_in(pid, memory.fd()).map_err(proc("maps"))?;
         // While the process is not reaped its number is not reused, so both files above were its own.
         if has_exited(pidfd.as_fd()) {
             return Err(DirtyTrackingError::Exited { pid });
         }
 
-        let file = rustix::fs::fstat(memory.fd()).map_err(|errno| proc("maps")(errno.into()))?;
-        let mappings = mappings_of(&maps, rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev), file.st_ino);
         if mappings.is_empty() || mappings.len() > MAPPINGS_MAX {
             return Err(DirtyTrackingError::Mappings { pid, memory: memory.name().to_owned(), count: mappings.len() });
         }
@@ -119,8 +120,31 @@ impl DirtyTracker {
 
         let regions = vec![PagemapScanRegion::default(); REGIONS_MAX];
         let tracker = Self { pid, pidfd, uffd, pagemap, mappings, regions, pages: memory.pages() };
-        tracker.mappings.iter().try_for_each(|mapping| tracker.protect(mapping))?;
+        tracker.restart()?;
         Ok(tracker)
+    }
+
+    /// Stops tracking, so that the memory can be mapped in huge pages again. Scans fail until [`Self::restart`].
+    ///
+    /// # Errors
+    /// The process has exited or a system call fails. Some of the memory may then still be tracked.
+    pub fn stop(&self) -> Result<(), DirtyTrackingError> {
+        for mapping in &self.mappings {
+            for start in (mapping.start..mapping.end).step_by(UNREGISTER_BYTES) {
+                let length = (mapping.end - start).min(UNREGISTER_BYTES as u64);
+                sys::uffd_unregister(self.uffd.as_fd(), start, length)
+                    .map_err(|errno| self.kernel_error("unregister", mapping, errno))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tracks again after [`Self::stop`]. As after [`Self::attach`], everything must be taken as written.
+    ///
+    /// # Errors
+    /// The process has exited or a system call fails.
+    pub fn restart(&self) -> Result<(), DirtyTrackingError> {
+        self.mappings.iter().try_for_each(|mapping| self.protect(mapping))
     }
 
     /// Also tracks the process's own memory at `address`, and reports writes there as writes to `pages`, which it does
@@ -136,7 +160,9 @@ impl DirtyTracker {
         let end = address.saturating_add((pages.end - pages.start) * PAGE);
         let mapping = ProcMapsEntry { start: address, end, file_offset: pages.start * PAGE };
         self.protect(&mapping)?;
-        self.mappings.push(mapping);
+        if !self.mappings.contains(&mapping) {
+            self.mappings.push(mapping);
+        }
         Ok(())
     }
 

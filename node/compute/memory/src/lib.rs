@@ -6,7 +6,7 @@
 //!
 //! [`DirtyTracker`] finds the pages that QEMU wrote since the last scan, from outside. It uses a userfaultfd in
 //! asynchronous write-protect mode, opened in QEMU's address space, and the `PAGEMAP_SCAN` ioctl. It lives as long as
-//! one QEMU.
+//! one QEMU. While nothing is tracked, [`HugePageCollapser`] puts the memory into huge pages.
 //!
 //! Two rules follow. *Protect first, then read*: copy a page after the scan that reported it, so that the next scan
 //! reports any later write. And *never write a running guest's memory from here*: this mapping is not tracked.
@@ -15,6 +15,7 @@
 
 mod dirty_tracker;
 mod dirty_tracking_preflight;
+mod huge_pages;
 mod kernel_version;
 mod memfd;
 mod page_set;
@@ -24,6 +25,7 @@ mod xor;
 
 pub use dirty_tracker::{DirtyPageScanReport, DirtyTracker, DirtyTrackingError};
 pub use dirty_tracking_preflight::{DirtyTrackingUnsupported, preflight};
+pub use huge_pages::{HUGE_PAGE_BYTES, HugePageCollapser, HugePageProgress, huge_pages_enabled};
 pub use kernel_version::KernelVersion;
 pub use memfd::{GUEST_BYTES_MAX, GuestMemory, GuestMemoryError};
 pub use page_set::PageSet;

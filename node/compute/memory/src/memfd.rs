@@ -124,6 +124,14 @@ impl GuestMemory {
         self.pages * PAGE
     }
 
+    /// The part of it that occupies memory or swap on the host, in bytes.
+    ///
+    /// # Errors
+    /// The system call fails.
+    pub fn allocated_bytes(&self) -> io::Result<u64> {
+        Ok(rustix::fs::fstat(&self.file)?.st_blocks.unsigned_abs() * 512)
+    }
+
     /// Copies one page out.
     ///
     /// # Panics

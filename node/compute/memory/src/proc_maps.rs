@@ -1,5 +1,7 @@
 //! Finds the mappings of a file in a process, from `/proc/PID/maps`.
 
+use std::{io, os::fd::BorrowedFd};
+
 /// One mapping of the file in question.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ProcMapsEntry {
@@ -11,11 +13,17 @@ pub(crate) struct ProcMapsEntry {
     pub(crate) file_offset: u64,
 }
 
+/// All mappings of `file` in a process, by ascending address.
+pub(crate) fn mappings_in(pid: i32, file: BorrowedFd<'_>) -> io::Result<Vec<ProcMapsEntry>> {
+    let (maps, file) = (std::fs::read_to_string(format!("/proc/{pid}/maps"))?, rustix::fs::fstat(file)?);
+    Ok(mappings_of(&maps, rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev), file.st_ino))
+}
+
 /// All mappings of the file with this device and inode, by ascending address.
 ///
 /// The name column is ignored, because the process chooses it. Lines that do not parse are skipped: other kinds of
 /// mapping may have any format.
-pub(crate) fn mappings_of(maps: &str, major: u32, minor: u32, inode: u64) -> Vec<ProcMapsEntry> {
+fn mappings_of(maps: &str, major: u32, minor: u32, inode: u64) -> Vec<ProcMapsEntry> {
     let parse = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;

@@ -1,11 +1,13 @@
-//! The unsafe part: a shared mapping copied by value only, and the ioctls of userfaultfd and pagemap.
+//! The unsafe part: a shared mapping copied by value only, the ioctls of userfaultfd and pagemap, and
+//! `process_madvise`.
 //!
 //! Layouts and request numbers are those of the kernel's `linux/userfaultfd.h` and `linux/fs.h` (Linux 6.7).
 #![allow(unsafe_code)]
 
 use core::ffi::c_void;
-use std::{mem::offset_of, os::fd::BorrowedFd, ptr::NonNull};
+use std::{mem::offset_of, os::fd::{AsRawFd, BorrowedFd}, ptr::NonNull};
 
+use nix::libc;
 use rustix::{
     io::Errno,
     ioctl::{Ioctl, IoctlOutput, Opcode, Updater, ioctl, opcode},
@@ -133,6 +135,7 @@ struct PagemapScanArg {
 
 const UFFDIO_API: Opcode = opcode::read_write::<UffdApi>(0xaa, 0x3f);
 const UFFDIO_REGISTER: Opcode = opcode::read_write::<UffdRegister>(0xaa, 0x00);
+const UFFDIO_UNREGISTER: Opcode = opcode::read::<UffdRange>(0xaa, 0x01);
 const UFFDIO_WRITEPROTECT: Opcode = opcode::read_write::<UffdWriteProtect>(0xaa, 0x06);
 const PAGEMAP_SCAN: Opcode = opcode::read_write::<PagemapScanArg>(b'f', 16);
 
@@ -146,7 +149,7 @@ const _: () = {
     assert!(size_of::<PagemapScanArg>() == 96 && offset_of!(PagemapScanArg, walk_end) == 32);
     assert!(offset_of!(PagemapScanArg, vec) == 40 && offset_of!(PagemapScanArg, max_pages) == 56);
     assert!(offset_of!(PagemapScanArg, category_mask) == 72 && offset_of!(PagemapScanArg, return_mask) == 88);
-    assert!(UFFDIO_API == 0xc018_aa3f && UFFDIO_REGISTER == 0xc020_aa00);
+    assert!(UFFDIO_API == 0xc018_aa3f && UFFDIO_REGISTER == 0xc020_aa00 && UFFDIO_UNREGISTER == 0x8010_aa01);
     assert!(UFFDIO_WRITEPROTECT == 0xc018_aa06 && PAGEMAP_SCAN == 0xc060_6610);
 };
 
@@ -164,6 +167,22 @@ pub(crate) fn uffd_register(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Re
     let mut argument = UffdRegister { range, mode: UFFDIO_REGISTER_MODE_WP, ioctls: 0 };
     // SAFETY: as above. Registering changes no byte of the other process; in asynchronous mode no thread of it waits.
     unsafe { ioctl(uffd, Updater::<UFFDIO_REGISTER, _>::new(&mut argument)) }
+}
+
+/// Ends the tracking of a range, and removes its write protection.
+pub(crate) fn uffd_unregister(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Result<(), Errno> {
+    // SAFETY: as above.
+    unsafe { ioctl(uffd, Updater::<UFFDIO_UNREGISTER, _>::new(&mut UffdRange { start, length })) }
+}
+
+/// Has the kernel move a range of another process into huge pages (`MADV_COLLAPSE`, Linux 6.1).
+pub(crate) fn collapse(pidfd: BorrowedFd<'_>, start: u64, length: usize) -> std::io::Result<()> {
+    const MADV_COLLAPSE: libc::c_long = 25;
+    let range = libc::iovec { iov_base: start as *mut c_void, iov_len: length };
+    let (pidfd, count, flags): (libc::c_long, libc::c_long, libc::c_long) = (pidfd.as_raw_fd().into(), 1, 0);
+    // SAFETY: the kernel only reads the one `iovec`, and this advice changes no byte of the range.
+    let result = unsafe { libc::syscall(libc::SYS_process_madvise, pidfd, &raw const range, count, MADV_COLLAPSE, flags) };
+    if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Protects every page of a registered range, so that the first write to each is noted.

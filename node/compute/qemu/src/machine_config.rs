@@ -36,6 +36,9 @@ const HYPER_V: &str =
 /// QEMU's name for the guest's memory.
 pub(crate) const MEMORY_ID: &str = "ram";
 
+/// QEMU maps the memory at a multiple of the huge page size; at other addresses it would get only small pages.
+const MEMORY_ALIGNMENT: u64 = 2 << 20;
+
 /// Guest memory is given in whole MiB.
 const MEMORY_UNIT: u64 = 1 << 20;
 
@@ -290,7 +293,8 @@ impl MachineConfig {
         line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
         let (size, share) = (self.memory_bytes, if self.role == QemuLaunchPurpose::Trial { "off" } else { "on" });
         let path = format!("/proc/self/fd/{memory}");
-        line.with("-object", format!("memory-backend-file,id={MEMORY_ID},share={share},size={size},mem-path={path}"));
+        let backend = format!("id={MEMORY_ID},share={share},align={MEMORY_ALIGNMENT},size={size},mem-path={path}");
+        line.with("-object", format!("memory-backend-file,{backend}"));
         // A guest that suspends itself would enter states that migration does not handle.
         let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
         line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
@@ -490,7 +494,7 @@ mod tests {
             "-sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
             "guest=a,,b",
             ",dump-guest-core=off",
-            "share=on,size=67108864,mem-path=/proc/self/fd/901",
+            "share=on,align=2097152,size=67108864,mem-path=/proc/self/fd/901",
             "-chardev socket,id=qmp,fd=902",
             "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,addr=0x8,host_ufo=false,guest_ufo=false,romfile=",
             "virtserialport,bus=channels.0,nr=1,chardev=agent,name=org.qemu.guest_agent.0",

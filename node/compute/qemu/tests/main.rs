@@ -3,6 +3,7 @@
 mod cgroup;
 mod guest;
 mod hotplug;
+mod huge_pages;
 mod kvm;
 mod migration;
 mod process;

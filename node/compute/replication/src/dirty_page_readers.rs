@@ -53,6 +53,12 @@ impl DirtyPageReaders {
         reader
     }
 
+    /// True if every reader has been dropped.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|reader| reader.strong_count() == 0)
+    }
+
     /// A scan has `found` these pages: every reader gets them. Call this before the next scan, and also if nobody waits for this one.
     pub fn publish(&mut self, found: PageSet) {
         self.0.retain(|reader| reader.strong_count() > 0);

@@ -21,9 +21,10 @@ enum DirtyTrackerState {
     Refused(ReplicatedGuestError),
     /// Tracking was not needed yet.
     Unused(DirtyTrackingHandles),
-    /// In use since the first outgoing migration. It stays attached, because its descriptor cannot be obtained again;
-    /// the guest pays a microsecond for the first write to each page after a scan.
+    /// Writes are tracked, and the memory is mapped in small pages.
     Attached(DirtyTracker),
+    /// Its last reader is gone.
+    Stopped(DirtyTracker),
 }
 
 impl SharedDirtyTracker {
@@ -48,24 +49,61 @@ impl SharedDirtyTracker {
         match (&self.video, &self.tracker) {
             (None, _) => Ok(()),
             (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
-            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
+            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Stopped(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
         }
     }
 
     /// Begins to track. `false`: that has begun before, or is impossible.
     pub(super) fn attach(&mut self, memory: &GuestMemory) -> GuestResult<bool> {
-        let failed = DirtyTrackerState::Refused(ReplicatedGuestError::new("dirty page tracking could not be started"));
-        match std::mem::replace(&mut self.tracker, failed) {
+        match self.take_state() {
             DirtyTrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
                 self.tracker = DirtyTrackerState::Attached(attached);
                 Ok(true)
+            }
+            DirtyTrackerState::Stopped(tracker) => {
+                let restarted = tracker.restart().map_err(error_context("tracking"));
+                let state = if restarted.is_ok() { DirtyTrackerState::Attached } else { DirtyTrackerState::Stopped };
+                self.tracker = state(tracker);
+                restarted.map(|()| true)
             }
             other @ (DirtyTrackerState::Attached(_) | DirtyTrackerState::Refused(_)) => {
                 self.tracker = other;
                 Ok(false)
             }
         }
+    }
+
+    fn take_state(&mut self) -> DirtyTrackerState {
+        let failed = DirtyTrackerState::Refused(ReplicatedGuestError::new("dirty page tracking could not be started"));
+        std::mem::replace(&mut self.tracker, failed)
+    }
+
+    /// True if writes are being tracked.
+    pub(super) fn is_tracking(&self) -> bool {
+        matches!(self.tracker, DirtyTrackerState::Attached(_))
+    }
+
+    /// True while a migration, a pair, a trace or a forecast reads the dirty pages.
+    pub(super) fn has_readers(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    /// Stops tracking, unless there is a reader, which would miss writes. The next reader starts it again.
+    pub(super) fn stop_if_unread(&mut self) -> GuestResult<()> {
+        match self.take_state() {
+            DirtyTrackerState::Attached(tracker) if !self.has_readers() => {
+                self.video.iter_mut().for_each(VideoMemoryCopy::mark_untracked);
+                let stopped = tracker.stop().map_err(error_context("tracking"));
+                self.tracker = DirtyTrackerState::Stopped(tracker);
+                return stopped;
+            }
+            other @ (DirtyTrackerState::Attached(_)
+            | DirtyTrackerState::Stopped(_)
+            | DirtyTrackerState::Unused(_)
+            | DirtyTrackerState::Refused(_)) => self.tracker = other,
+        }
+        Ok(())
     }
 
     /// Begins to track, unless that has begun, and adds a reader.
@@ -82,7 +120,7 @@ impl SharedDirtyTracker {
         let tracker = match &mut self.tracker {
             DirtyTrackerState::Attached(tracker) => tracker,
             DirtyTrackerState::Refused(why) => return Err(why.clone()),
-            DirtyTrackerState::Unused(_) => {
+            DirtyTrackerState::Unused(_) | DirtyTrackerState::Stopped(_) => {
                 return Err(ReplicatedGuestError::new("dirty page tracking has not started"));
             }
         };

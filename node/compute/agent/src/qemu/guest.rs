@@ -3,6 +3,7 @@
 mod dirty_traces;
 mod events;
 mod hotplug;
+mod huge_pages;
 mod replication;
 mod safe_save_point;
 
@@ -559,11 +560,10 @@ impl Guest for QemuGuest {
     async fn usage(&self) -> Option<GuestResourceUsage> {
         let (process, frames) = (self.machine.child().pid(), self.nics.counters().await);
         let cpu_time = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
-        let sectors = u64::try_from(rustix::fs::fstat(self.memory.fd()).ok()?.st_blocks).ok()?;
         Some(GuestResourceUsage {
             process,
             cpu_time,
-            memory_bytes: sectors * 512,
+            memory_bytes: self.memory.allocated_bytes().ok()?,
             disks: self.drives.traffic(),
             received_bytes: frames.bytes_in,
             sent_bytes: frames.bytes_out,

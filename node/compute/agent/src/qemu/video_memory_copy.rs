@@ -60,6 +60,11 @@ impl VideoMemoryCopy {
         Ok(())
     }
 
+    /// The tracker has stopped, so the copy falls behind until it is tracked again.
+    pub(super) fn mark_untracked(&mut self) {
+        self.is_tracked = false;
+    }
+
     /// Copies the `written` pages of the video memory, and takes those out of the set that the copy had already.
     pub(super) fn copy_dirty(&self, written: &mut PageSet) -> GuestResult<()> {
         let (pages, mut now, mut copy) = (video_pages(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);

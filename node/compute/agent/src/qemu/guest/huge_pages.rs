@@ -1,0 +1,103 @@
+//! Keeps a running guest's memory in huge pages whenever its writes are not tracked (ADR 0048).
+//!
+//! One task per guest stops the tracking once it has no reader, and collapses the memory that the guest has touched
+//! since the last pass. Each step holds the tracker's lock, so tracking never starts during one.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use pollux_memory::{HugePageCollapser, HugePageProgress, huge_pages_enabled};
+use pollux_replication::{GuestResult, dirty_page_readers::FormerPairDirtyPages};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    super::{blocking, error_context},
+    QemuGuest,
+};
+
+/// Interval between two checks. A check of an unchanged guest costs one `fstat`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a pass that left small pages. It doubles each time, because a failing pass makes the kernel compact memory.
+const RETRY_DELAY_MAX: Duration = Duration::from_mins(5);
+/// How long the traces of former pairs keep the tracking on: as long as the other node retains its memory. If it
+/// returns later, all pages are compared (safety rule 26).
+const TRACE_LIFETIME: Duration = Duration::from_secs(60);
+
+impl QemuGuest {
+    /// Runs until the machine ends.
+    pub(in super::super) async fn maintain_huge_pages(self: Arc<Self>) {
+        if let Err(error) = self.collapse_forever().await
+            && !self.stopped.is_cancelled()
+        {
+            tracing::debug!(vm = self.name(), %error, "the guest's memory is no longer put into huge pages");
+        }
+    }
+
+    async fn collapse_forever(&self) -> GuestResult<()> {
+        let (mut collapser, mut collapsed_bytes): (Option<HugePageCollapser>, _) = (None, None);
+        let (mut delay, mut last_paired) = (POLL_INTERVAL, Instant::now());
+        loop {
+            sleep(delay).await;
+            // A standby is tracked before it has a reader, so that a takeover need not wait.
+            if self.is_standby.load(Ordering::Acquire) || !self.run.may_run() {
+                last_paired = Instant::now();
+                continue;
+            }
+            self.expire_traces(&mut last_paired);
+            let mut tracker = self.tracker.clone().lock_owned().await;
+            if tracker.has_readers() {
+                continue;
+            }
+            if tracker.is_tracking() {
+                blocking(move || tracker.stop_if_unread()).await?;
+                collapser.iter_mut().for_each(HugePageCollapser::reset);
+                collapsed_bytes = None;
+            } else {
+                drop(tracker);
+            }
+            // Swapping does not change this figure, so nothing is swapped in for the sake of huge pages.
+            let allocated = Some(self.memory.allocated_bytes().map_err(error_context("its memory"))?);
+            if allocated == collapsed_bytes || !huge_pages_enabled() {
+                continue;
+            }
+            match self.collapse(&mut collapser).await? {
+                HugePageProgress::Complete => (collapsed_bytes, delay) = (allocated, POLL_INTERVAL),
+                HugePageProgress::Incomplete => delay = RETRY_DELAY_MAX.min(delay * 2),
+                HugePageProgress::Unfinished => {}
+            }
+        }
+    }
+
+    fn expire_traces(&self, last_paired: &mut Instant) {
+        let mut lockstep = self.lockstep();
+        if lockstep.secondaries > lockstep.last_released {
+            *last_paired = Instant::now();
+        } else if last_paired.elapsed() >= TRACE_LIFETIME {
+            lockstep.traces = FormerPairDirtyPages::default();
+        }
+    }
+
+    /// Makes one pass over the memory, unless tracking starts meanwhile.
+    async fn collapse(&self, collapser: &mut Option<HugePageCollapser>) -> GuestResult<HugePageProgress> {
+        loop {
+            let _turn = self.factory.collapsing.lock().await;
+            let tracker = self.tracker.clone().lock_owned().await;
+            if tracker.is_tracking() || !self.run.may_run() {
+                return Ok(HugePageProgress::Unfinished);
+            }
+            let (existing, pid, memory) = (collapser.take(), self.machine.child().pid(), self.memory.clone());
+            let step = move || {
+                let _tracker = tracker;
+                let mut collapser = existing.map_or_else(|| HugePageCollapser::new(pid, &memory), Ok)?;
+                Ok::<_, std::io::Error>((collapser.step(&memory)?, collapser))
+            };
+            let (progress, used) = blocking(move || step().map_err(error_context("huge pages"))).await?;
+            *collapser = Some(used);
+            if progress != HugePageProgress::Unfinished {
+                return Ok(progress);
+            }
+        }
+    }
+}

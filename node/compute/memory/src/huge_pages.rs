@@ -1,0 +1,117 @@
+//! Puts a guest's memory into transparent huge pages (ADR 0048).
+//!
+//! By default the kernel gives a memory file only small pages, and dirty tracking maps even huge ones in small pieces.
+//! `MADV_COLLAPSE` corrects both without any host setting. It copies small pages into a huge one, or only maps an
+//! existing huge page as a whole. Ranges that the guest has never touched stay holes.
+
+use std::{
+    io,
+    os::fd::{AsFd, OwnedFd},
+};
+
+use rustix::{
+    io::Errno,
+    process::{Pid, PidfdFlags, pidfd_open},
+};
+
+use crate::{GuestMemory, PAGE, PageSet, proc_maps::mappings_in, sys};
+
+/// Size of a huge page, in bytes. QEMU must map the memory at a multiple of it.
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+const HUGE: u64 = HUGE_PAGE_BYTES as u64;
+/// Huge pages per step. Copying one takes 1 to 2 ms.
+const STEP_PAGES: usize = 8;
+
+/// False if the host's administrator has disabled transparent huge pages, or its kernel has none.
+#[must_use]
+pub fn huge_pages_enabled() -> bool {
+    let setting = |name| std::fs::read_to_string(format!("/sys/kernel/mm/transparent_hugepage/{name}"));
+    setting("enabled").is_ok_and(|choices| !choices.contains("[never]"))
+        && setting("shmem_enabled").is_ok_and(|choices| !choices.contains("[deny]"))
+}
+
+/// The state of a pass over the memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HugePageProgress {
+    /// The pass needs more steps.
+    Unfinished,
+    /// All memory that the guest had touched is in huge pages.
+    Complete,
+    /// Some of it is not, because the host has no free huge page or the range is busy. A later pass tries again.
+    Incomplete,
+}
+
+/// Collapses the memory of one QEMU, in passes of short steps. It must not be used while writes are tracked.
+#[derive(Debug)]
+pub struct HugePageCollapser {
+    pidfd: OwnedFd,
+    /// The address of the memory in QEMU.
+    start: u64,
+    /// The huge pages that are done, by their number.
+    collapsed: PageSet,
+    /// The huge page at which the pass continues.
+    next: u64,
+    has_skipped: bool,
+}
+
+impl HugePageCollapser {
+    /// For the process `pid`, which is the caller's child.
+    ///
+    /// # Errors
+    /// The process has exited, or does not map the memory at a multiple of [`HUGE_PAGE_BYTES`].
+    pub fn new(pid: i32, memory: &GuestMemory) -> io::Result<Self> {
+        // Before reading the mappings: a process that got the same number later would not map this file.
+        let pidfd = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
+        let mappings = mappings_in(pid, memory.fd())?;
+        let mapping = mappings.iter().find(|mapping| mapping.file_offset == 0 && mapping.start.is_multiple_of(HUGE));
+        let mapping = mapping.ok_or_else(|| io::Error::other("QEMU has no aligned mapping of the guest's memory"))?;
+        let collapsed = PageSet::empty((mapping.end - mapping.start).min(memory.bytes()) / HUGE);
+        Ok(Self { pidfd, start: mapping.start, collapsed, next: 0, has_skipped: false })
+    }
+
+    /// Starts over, because dirty tracking has split the mappings.
+    pub fn reset(&mut self) {
+        self.collapsed.clear();
+        (self.next, self.has_skipped) = (0, false);
+    }
+
+    /// Collapses a few huge pages. Blocks, for longer if the kernel has to compact memory first.
+    ///
+    /// # Errors
+    /// The process has exited, or this one lacks `CAP_SYS_NICE`.
+    pub fn step(&mut self, memory: &GuestMemory) -> io::Result<HugePageProgress> {
+        for _ in 0..STEP_PAGES {
+            let Some(page) = self.next_candidate(memory) else { return Ok(self.end_pass()) };
+            self.next = page + 1;
+            let Err(error) = sys::collapse(self.pidfd.as_fd(), self.start + page * HUGE, HUGE_PAGE_BYTES) else {
+                self.collapsed.insert(page);
+                continue;
+            };
+            self.has_skipped = true;
+            match Errno::from_io_error(&error) {
+                Some(Errno::AGAIN | Errno::INVAL | Errno::INTR) => {}
+                // The host or the VM's control group is short of memory, so the rest would fail too.
+                Some(Errno::NOMEM | Errno::BUSY) => return Ok(self.end_pass()),
+                _ => return Err(error),
+            }
+        }
+        Ok(HugePageProgress::Unfinished)
+    }
+
+    fn end_pass(&mut self) -> HugePageProgress {
+        self.next = 0;
+        if std::mem::take(&mut self.has_skipped) { HugePageProgress::Incomplete } else { HugePageProgress::Complete }
+    }
+
+    /// The next huge page that has data and is not done.
+    fn next_candidate(&self, memory: &GuestMemory) -> Option<u64> {
+        let mut from = self.next;
+        loop {
+            let open = (from..self.collapsed.pages()).find(|page| !self.collapsed.contains(*page))?;
+            from = memory.next_data(open * HUGE / PAGE) * PAGE / HUGE;
+            if from == open {
+                return Some(open);
+            }
+        }
+    }
+}
