@@ -44,6 +44,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 pub const THREAD_OVERHEAD: u32 = 128;
 /// Memory that QEMU needs beyond the guest's, in bytes: its own, and under TCG up to 1 GiB of translated code.
 const MEMORY_OVERHEAD: u64 = 1536 << 20;
+/// Guest memory per byte that is allowed for page tables. QEMU's, KVM's and the file's index take about one in 130.
+const BYTES_PER_PAGE_TABLE_BYTE: u64 = 64;
+/// `PF_KTHREAD` in the flags of `/proc/PID/stat`.
+const KERNEL_THREAD: u64 = 0x0020_0000;
 
 /// The group could not be made or emptied.
 #[derive(Debug, thiserror::Error)]
@@ -157,7 +161,7 @@ impl VmCgroupTree {
         // Its last machine may have been frozen, and its group not removed.
         group.write("cgroup.freeze", 0)?;
         if self.limits_error.is_none() {
-            group.write("memory.max", memory_bytes.saturating_add(MEMORY_OVERHEAD))?;
+            group.write("memory.max", memory_limit(memory_bytes))?;
             group.write("pids.max", u64::from(vcpus.saturating_add(THREAD_OVERHEAD)))?;
         }
         Ok(group)
@@ -221,6 +225,7 @@ impl VmCgroup {
     /// On timeout, or if the kernel refuses.
     pub fn freeze(&self, limit: Duration) -> Result<(), CgroupError> {
         let (events, deadline) = (self.events()?, Instant::now() + limit);
+        self.evict_kernel_threads();
         self.write("cgroup.freeze", 1)?;
         while !self.has_event(&events, "frozen 1")? {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -230,6 +235,18 @@ impl VmCgroup {
             self.next_event(&events, left)?;
         }
         Ok(())
+    }
+
+    /// Before Linux 6.12.2 KVM puts a kernel thread into the group of each VM. Kernel threads never freeze, and neither
+    /// does a group that has one (systemd issue 33083). That thread does not write guest memory.
+    fn evict_kernel_threads(&self) {
+        let processes = fs::read_to_string(self.procs()).unwrap_or_default();
+        let stat = |pid: &str| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        for pid in processes.lines().filter(|pid| is_kernel_thread(&stat(pid))) {
+            if let Some(Err(error)) = mount().map(|root| fs::write(root.join("cgroup.procs"), pid)) {
+                tracing::debug!(pid, %error, "cannot move a kernel thread out of a VM's control group");
+            }
+        }
     }
 
     /// True if it has threads and all are [frozen](Self::freeze). A killed thread thaws before it loses its memory.
@@ -299,6 +316,17 @@ impl VmCgroup {
     }
 }
 
+/// The memory limit for a guest of this size, in bytes.
+fn memory_limit(guest_bytes: u64) -> u64 {
+    guest_bytes.saturating_add(guest_bytes / BYTES_PER_PAGE_TABLE_BYTE).saturating_add(MEMORY_OVERHEAD)
+}
+
+/// Reads that from `/proc/PID/stat`, whose second field may contain anything.
+fn is_kernel_thread(stat: &str) -> bool {
+    let flags = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(6)?.parse::<u64>().ok());
+    flags.is_some_and(|flags| flags & KERNEL_THREAD != 0)
+}
+
 fn create(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
@@ -350,6 +378,19 @@ mod tests {
         let both = format!("{odd}{hybrid}");
         assert_eq!(find_mount(&both), Some("/sys/fs/cgroup/unified".into()));
         assert_eq!(find_mount("36 31 0:33 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"), None);
+    }
+
+    #[test]
+    fn the_memory_limit_covers_the_page_tables_of_the_largest_guest() {
+        let (guest, page_tables_per_gib) = (1_u64 << 40, 8 << 20);
+        assert!(memory_limit(guest) >= guest + MEMORY_OVERHEAD + 1024 * page_tables_per_gib);
+    }
+
+    #[test]
+    fn a_process_cannot_pose_as_a_kernel_thread() {
+        assert!(is_kernel_thread("812 (kvm-nx-lpage-recovery-809) S 2 0 0 0 -1 2129984 0 0"));
+        assert!(!is_kernel_thread("809 (q) S 2 0 0 0 -1 2129984) S 1 809 809 0 -1 4194560 0 0"));
+        assert!(!is_kernel_thread(""));
     }
 
     #[test]
