@@ -4,7 +4,8 @@
 //! migration. `xen-save-devices-state` writes only the devices, in the same format and for any guest, but omits QEMU's
 //! own RAM blocks: firmware, ACPI tables, flash. In a full state these precede the devices, and they rarely change. So
 //! the first checkpoint is a full state, and later ones combine its prefix with the current devices as long as the
-//! blocks are unchanged. Both omit [video memory](crate::video_memory).
+//! blocks are unchanged. Both omit [video memory](crate::video_memory). Hyper-V's message and event pages change with
+//! every timer tick, so each checkpoint adds their current content.
 //!
 //! If QEMU does not report the block addresses (before 8.0), or its memory cannot be read, every checkpoint is a full
 //! state.
@@ -20,14 +21,14 @@ use std::{
     sync::atomic::Ordering,
 };
 
-use bytes::Bytes;
-use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
+use bytes::{BufMut, Bytes, BytesMut};
+use pollux_wire::limits::{DEVICE_STATE_BYTES_MAX, PAGE_BYTES};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
     DeviceStateSaveError, QemuMachine, QmpError, RamBlockError, device_state::STATE_TIMEOUT, machine_config::MEMORY_ID,
-    qmp::PendingQmpReply, ram_block_addresses, ram_section::RamSection, virtio_init_detection,
+    qmp::PendingQmpReply, ram_block_addresses::{self, RamBlock}, ram_section::{RamSection, put_page}, virtio_init_detection,
 };
 
 /// QEMU's command for the devices alone.
@@ -38,6 +39,9 @@ const HEADER_BYTES: usize = 8;
 const DIFFERENT_BYTES_MAX: usize = 64;
 /// Maximum size of QEMU's own blocks of memory, all together. Beyond it each checkpoint is a whole state.
 const BLOCKS_BYTES_MAX: u64 = 64 << 20;
+
+/// Part of the name of the two blocks per vCPU into which KVM delivers Hyper-V's synthetic interrupts.
+const SYNIC: &str = "synic-";
 
 /// A devices-only save failed.
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +93,24 @@ struct CachedDeviceStatePrefix {
     blocks: Vec<DeviceRamBlockBaseline>,
     /// The whole state up to its devices.
     prefix: Bytes,
+    /// Blocks of one page that every checkpoint saves, and their place in the prefix.
+    volatile: Vec<RamBlock>,
+    volatile_at: usize,
+}
+
+impl CachedDeviceStatePrefix {
+    /// The prefix of a paused guest's state. `None`: one of the other blocks has changed.
+    fn current(&self) -> Option<BytesMut> {
+        self.blocks.iter().all(|block| block.is_unchanged(&self.memory)).then_some(())?;
+        let (before, after) = self.prefix.split_at(self.volatile_at);
+        let (mut prefix, mut page) = (BytesMut::from(before), [0; PAGE_BYTES]);
+        for block in &self.volatile {
+            self.memory.read_exact_at(&mut page, block.address).ok()?;
+            put_page(&mut prefix, block.name.as_bytes(), 0, &page);
+        }
+        prefix.put_slice(after);
+        Some(prefix)
+    }
 }
 
 /// A block of QEMU's own memory, as the last whole state had it.
@@ -171,7 +193,7 @@ impl QemuMachine {
                     return Ok(state);
                 }
                 // QEMU's own memory has changed.
-                Ok(None) => {}
+                Ok(None) => tracing::debug!(vm = self.name(), "QEMU's own memory has changed; saving a whole state"),
                 Err(error) => {
                     tracing::warn!(vm = self.name(), %error, "each checkpoint now saves the whole device state");
                     *mode = CheckpointSaveMode::Full;
@@ -209,10 +231,12 @@ impl QemuMachine {
         let _guard = self.state_lock.lock().await;
         let saving = self.save_devices(file);
         // Compare while QEMU saves.
-        let same = async { cached.blocks.iter().all(|block| block.is_unchanged(&cached.memory)) };
-        let (saved, same) = tokio::join!(saving, same);
+        let (saved, prefix) = tokio::join!(saving, async { cached.current() });
         let saved = saved?;
-        Ok(same.then(|| [&cached.prefix[..], &saved[HEADER_BYTES.min(saved.len())..]].concat().into()))
+        Ok(prefix.map(|mut state| {
+            state.put_slice(&saved[HEADER_BYTES.min(saved.len())..]);
+            state.freeze()
+        }))
     }
 
     /// Lets QEMU save the state of its devices, even if it was asked to in an earlier pause.
@@ -254,17 +278,21 @@ impl QemuMachine {
         let _guard = self.state_lock.lock().await;
         let (memory, mut ram_blocks) = ram_block_addresses::query(self.qmp(), self.child().pid()).await?;
         // A state in an unknown format still contains its video memory.
-        let video = self.video().filter(|_| RamSection::parse(full).is_some());
+        let pages_end = RamSection::parse(full).map(|section| section.pages_end());
+        let video = self.video().filter(|_| pages_end.is_some());
         ram_blocks.retain(|block| block.name != MEMORY_ID && video.is_none_or(|it| it.address() != block.address));
         if ram_blocks.iter().map(|block| block.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(DeviceCheckpointError::BlocksTooLarge);
         }
+        let is_volatile = |block: &mut RamBlock| pages_end.is_some() && block.bytes == PAGE_BYTES && block.name.contains(SYNIC);
+        let volatile = ram_blocks.extract_if(.., is_volatile).collect();
         let blocks =
             ram_blocks.into_iter().map(|block| DeviceRamBlockBaseline::read(&memory, block.address, block.bytes));
         let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
         let devices = self.save_devices_fresh(file).await?;
         let beginning = beginning(full, &devices).ok_or(DeviceCheckpointError::Format)?;
-        Ok(CachedDeviceStatePrefix { memory, blocks, prefix: full.slice(..beginning) })
+        let volatile_at = Some(pages_end.unwrap_or(beginning)).filter(|at| *at <= beginning).ok_or(DeviceCheckpointError::Format)?;
+        Ok(CachedDeviceStatePrefix { memory, blocks, prefix: full.slice(..beginning), volatile, volatile_at })
     }
 
     /// Gives QEMU a permanent file to write to.

@@ -49,6 +49,11 @@ pub(crate) struct RamSection<'a> {
 }
 
 impl<'a> RamSection<'a> {
+    /// The position after the last page record, where [more](put_page) can be inserted.
+    pub(crate) const fn pages_end(&self) -> usize {
+        self.end - size_of_val(&END) - size_of_val(&FOOTER) - self.id.len()
+    }
+
     /// `None` if the state has only devices, is truncated, or has an unknown format.
     pub(crate) fn parse(state: &'a [u8]) -> Option<Self> {
         let head = memmem::find(&state[..state.len().min(HEAD_SEARCH_BYTES)], HEAD)?;
@@ -99,7 +104,9 @@ pub fn with_video(state: Bytes, pages: &[u64], read: impl Fn(u64, &mut [u8; PAGE
     let Some(RamSection { id, video: Some(name), pages_begin, video_pages, .. }) = RamSection::parse(&state) else {
         return state;
     };
-    let (Ok(length), true) = (u8::try_from(name.len()), video_pages.is_empty()) else { return state };
+    if !video_pages.is_empty() {
+        return state;
+    }
     let mut full = BytesMut::with_capacity(state.len() + pages.len() * (PAGE_BYTES + name.len() + 16) + 32);
     full.put_slice(&state[..pages_begin]);
     full.put_u8(PART);
@@ -108,10 +115,7 @@ pub fn with_video(state: Bytes, pages: &[u64], read: impl Fn(u64, &mut [u8; PAGE
     for number in pages {
         read(*number, &mut page);
         if page != [0; PAGE_BYTES] {
-            full.put_u64((number * PAGE_BYTES as u64) | PAGE);
-            full.put_u8(length);
-            full.put_slice(name);
-            full.put_slice(&page);
+            put_page(&mut full, name, *number, &page);
         }
     }
     full.put_u64(END);
@@ -119,6 +123,15 @@ pub fn with_video(state: Bytes, pages: &[u64], read: impl Fn(u64, &mut [u8; PAGE
     full.put_slice(&id);
     full.put_slice(&state[pages_begin..]);
     full.freeze()
+}
+
+/// Appends the record of a page of the block `name`, which has at most 255 bytes like any in QEMU. A later record of a
+/// page replaces an earlier one.
+pub(crate) fn put_page(state: &mut BytesMut, name: &[u8], number: u64, page: &[u8; PAGE_BYTES]) {
+    state.put_u64((number * PAGE_BYTES as u64) | PAGE);
+    state.put_u8(u8::try_from(name.len()).unwrap_or(u8::MAX));
+    state.put_slice(name);
+    state.put_slice(page);
 }
 
 struct RamSectionReader<'a> {
@@ -230,6 +243,16 @@ pub(crate) mod tests {
         assert_eq!(again[page.clone()][..8], (PAGE_BYTES as u64 | PAGE).to_be_bytes());
         assert!(again[page.clone()].ends_with(&[7; PAGE_BYTES]) && again.ends_with(b"devices"));
         assert_eq!(with_video(full.clone().into(), &[1], read), full, "a state that has its picture keeps it");
+    }
+
+    #[test]
+    fn a_page_can_be_added_after_the_last() {
+        let state = ram_section(&[]);
+        let (pages, rest) = state.split_at(RamSection::parse(&state).unwrap().pages_end());
+        let mut longer = BytesMut::from(pages);
+        put_page(&mut longer, b"pc.bios", 0, &[7; PAGE_BYTES]);
+        longer.put_slice(rest);
+        assert_eq!(RamSection::parse(&longer).unwrap().end, longer.len());
     }
 
     #[test]
