@@ -15,7 +15,7 @@ use crate::{
     ApplySafetyChecks, ClusterState, Command, Refusal, VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
     id::{Incarnation, NodeId},
-    limits::{CPU_MAX_LEGACY, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
+    limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
     node::DrainSpec,
     vm::Nic,
     volume::VolumeHoldPurpose,
@@ -93,6 +93,9 @@ pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
 pub const REVISIONS_SINCE: u32 = 7;
 /// The level from which the cluster rebuilds replicas, evacuates hosts, knows racks and sends notifications.
 pub const HEALING_SINCE: u32 = 7;
+/// The level from which VMs can have more CPU flags, more than eight volumes, resource limits, a random number
+/// generator and a generation ID.
+pub const LARGE_GUESTS_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -138,6 +141,7 @@ impl Command {
             )
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
+            Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_LEVEL_6 => LARGE_GUESTS_SINCE,
             Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
             Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,
             Self::CreateVm { spec, .. } if spec.tpm().is_some() || spec.secure_boot || spec.windows => WINDOWS_SINCE,

@@ -62,8 +62,10 @@ pub const BRIDGE_MAX: usize = 15;
 /// Length of a QEMU machine type, in bytes.
 pub const MACHINE_MAX: usize = 40;
 /// Length of a QEMU CPU model with its flags, in bytes.
-pub const CPU_MAX: usize = 256;
-/// The same below [`crate::level::LONG_CPUS_SINCE`].
+pub const CPU_MAX: usize = 512;
+/// The same below [`crate::feature_level::LARGE_GUESTS_SINCE`].
+pub const CPU_MAX_LEVEL_6: usize = 256;
+/// The same below [`crate::feature_level::LONG_CPUS_SINCE`].
 pub const CPU_MAX_LEGACY: usize = 128;
 /// NICs of one VM.
 pub const NICS_MAX: usize = 8;

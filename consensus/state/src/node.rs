@@ -165,6 +165,11 @@ const TSC_SCALES: &str = "tsc-scales";
 const CPU_VENDOR: &str = "cpu-vendor";
 const CPU_MODEL: &str = "cpu-model";
 const CPU_MITIGATIONS: &str = "cpu-guards";
+/// Key for other CPU flags beyond the x86-64 level.
+const CPU_FEATURES: &str = "cpu-features";
+
+/// Key for the newest q35 machine type of its QEMU.
+const Q35: &str = "q35";
 
 /// The time stamp counter (TSC) of a host's CPUs, if guests use it directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,6 +256,31 @@ impl HostCapabilities {
     /// CPU flags with which guests can mitigate hardware vulnerabilities.
     pub fn cpu_mitigations(&self) -> impl Iterator<Item = &str> {
         self.extra.get(CPU_MITIGATIONS).into_iter().flat_map(|mitigations| mitigations.split_whitespace())
+    }
+
+    /// Records the CPU flags beyond its x86-64 level that guests can get, other than mitigations.
+    #[must_use]
+    pub fn with_cpu_features(mut self, flags: &[&str]) -> Self {
+        self.extra.insert(CPU_FEATURES.into(), flags.join(" "));
+        self
+    }
+
+    /// Those flags.
+    pub fn cpu_features(&self) -> impl Iterator<Item = &str> {
+        self.extra.get(CPU_FEATURES).into_iter().flat_map(|flags| flags.split_whitespace())
+    }
+
+    /// Records the machine type that its QEMU means by `q35`.
+    #[must_use]
+    pub fn with_q35(mut self, machine: &str) -> Self {
+        self.extra.insert(Q35.into(), machine.into());
+        self
+    }
+
+    /// That machine type; `None`: its daemon is too old to report it.
+    #[must_use]
+    pub fn q35(&self) -> Option<&str> {
+        self.extra.get(Q35).map(String::as_str)
     }
 
     /// Adds the MTUs of the bridges, in bytes. Bridges for which there is no room are left out.

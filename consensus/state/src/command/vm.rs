@@ -8,11 +8,11 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
+        FAILOVERS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
         VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    limits::CPU_MAX_LEGACY,
+    limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
     operation::{MigrationOptions, MigrationReport, VolumeMigratingWithVm},
     vm::{
         AffinityRules, DesiredVmState, DiskRole, HotpluggableDevice, LockstepPolicy, Nic, Protection, VmSpecChange,
@@ -372,6 +372,7 @@ impl VmCommand {
             {
                 REVISIONS_SINCE
             }
+            Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEVEL_6) => LARGE_GUESTS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

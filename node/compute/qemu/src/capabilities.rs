@@ -4,6 +4,7 @@
 //! a running daemon.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Write},
     path::Path,
     process::Stdio,
@@ -52,13 +53,11 @@ pub async fn missing_capabilities(
     cpu: &str,
 ) -> Result<Vec<MissingQemuCapability>, QemuProbeError> {
     let (model, wanted) = parse_cpu(cpu);
-    // `max`, because the expansion of any other model lists only the features that were asked for.
-    let expansion = json!({ "type": "full", "model": { "name": "max" } });
     let commands = [
         json!({ "execute": "qmp_capabilities", "id": "greet" }),
         json!({ "execute": "query-machines", "id": "machines" }),
         json!({ "execute": "query-cpu-definitions", "id": "cpus" }),
-        json!({ "execute": "query-cpu-model-expansion", "arguments": expansion, "id": "max" }),
+        query_max_cpu(),
     ];
     let replies = run_probe(binary, accelerator, &commands).await?;
     let reply_to = |id: &str| replies.iter().find(|reply| reply["id"] == id);
@@ -77,6 +76,41 @@ pub async fn missing_capabilities(
         missing.extend(reason.map(MissingQemuCapability::Cpu));
     }
     Ok(missing)
+}
+
+/// `max`, because the expansion of any other model lists only the features that were asked for.
+fn query_max_cpu() -> Value {
+    let expansion = json!({ "type": "full", "model": { "name": "max" } });
+    json!({ "execute": "query-cpu-model-expansion", "arguments": expansion, "id": "max" })
+}
+
+/// The hardware that a QEMU can give to guests on this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QemuHardware {
+    /// CPU flags, by QEMU's names. Under KVM they can be fewer than the host kernel lists.
+    pub cpu_flags: BTreeSet<String>,
+    /// The machine type behind the alias `q35`.
+    pub q35: Option<String>,
+}
+
+/// Asks QEMU for the hardware that it can give.
+///
+/// # Errors
+/// [`QemuProbeError`]: QEMU could not be asked.
+pub async fn available_hardware(binary: &Path, accelerator: Accelerator) -> Result<QemuHardware, QemuProbeError> {
+    let commands = [
+        json!({ "execute": "qmp_capabilities", "id": "greet" }),
+        json!({ "execute": "query-machines", "id": "machines" }),
+        query_max_cpu(),
+    ];
+    let replies = run_probe(binary, accelerator, &commands).await?;
+    let reply_to = |id: &str| replies.iter().find(|reply| reply["id"] == id).map(|reply| &reply["return"]);
+    let flags = reply_to("max").and_then(|cpu| cpu["model"]["props"].as_object()).into_iter().flatten();
+    let mut machines = reply_to("machines").and_then(Value::as_array).into_iter().flatten();
+    Ok(QemuHardware {
+        cpu_flags: flags.filter(|(_, value)| **value == true).map(|(name, _)| name.clone()).collect(),
+        q35: machines.find(|machine| machine["alias"] == "q35").and_then(|it| it["name"].as_str()).map(str::to_owned),
+    })
 }
 
 /// The options for virtio devices that this QEMU knows. With any other it would not start.
@@ -191,6 +225,13 @@ mod tests {
         drop((probe.stdin.take(), probe.stdout.take()));
         let status = tokio::time::timeout(PROBE_TIMEOUT, probe.wait()).await.expect("the probe still runs").unwrap();
         assert!(status.success(), "{status}");
+    }
+
+    #[tokio::test]
+    async fn qemu_names_its_cpu_flags_and_its_newest_q35() {
+        let hardware = available_hardware(Path::new("qemu-system-x86_64"), Accelerator::Tcg).await.unwrap();
+        assert!(hardware.q35.as_ref().is_some_and(|q35| q35.starts_with("pc-q35-")), "{hardware:?}");
+        assert!(hardware.cpu_flags.contains("smep") && !hardware.cpu_flags.contains("avx512f"), "{hardware:?}");
     }
 
     #[test]

@@ -1,45 +1,55 @@
 //! The properties of the host CPU that running guests depend on.
 
-/// A CPU model, and the vulnerability mitigations available to guests.
+use std::collections::BTreeSet;
+
+/// A CPU model, and the flags beyond its x86-64 level that guests can get. Flags have QEMU's names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostCpuInfo {
     /// The vendor ID: `GenuineIntel`, `AuthenticAMD`.
     pub vendor: String,
     /// Family, model and stepping.
     pub model: String,
-    /// Mitigation flags that a guest kernel can use, by QEMU's names, sorted.
+    /// Flags with which a guest kernel mitigates hardware vulnerabilities.
     pub mitigations: Vec<&'static str>,
+    /// Flags that make a guest faster or harder to attack.
+    pub features: Vec<&'static str>,
 }
 
-/// QEMU's mitigation flags, each with the kernel's name of the host feature it needs. See QEMU, "Recommendations for
-/// KVM CPU model configuration on x86 hosts".
-const INTEL_MITIGATIONS: [(&str, &str); 5] =
-    [("md-clear", "md_clear"), ("pcid", "pcid"), ("spec-ctrl", "ibrs"), ("ssbd", "ssbd"), ("stibp", "stibp")];
-const AMD_MITIGATIONS: [(&str, &str); 3] = [("amd-ssbd", "ssbd"), ("amd-stibp", "stibp"), ("ibpb", "ibpb")];
+/// See QEMU, "Recommendations for KVM CPU model configuration on x86 hosts".
+const INTEL_MITIGATIONS: [&str; 5] = ["md-clear", "pcid", "spec-ctrl", "ssbd", "stibp"];
+const AMD_MITIGATIONS: [&str; 4] = ["amd-ssbd", "amd-stibp", "ibpb", "virt-ssbd"];
+/// None of these adds to a vCPU's saved state beyond a register.
+const FEATURES: [&str; 9] = ["adx", "erms", "fsgsbase", "invpcid", "pdpe1gb", "rdtscp", "sha-ni", "smap", "smep"];
+/// Without these a guest assumes Meltdown and MDS, and pays for them in every system call. Not for AMD, where KVM only
+/// emulates them and Windows does not expect them.
+const INTEL_FEATURES: [&str; 3] = ["arch-capabilities", "mds-no", "rdctl-no"];
 
 impl HostCpuInfo {
-    /// The first processor of this host. `None`: the kernel does not describe it.
+    /// The first processor of this host, of whose flags QEMU can give those that are `available`. The kernel's own list
+    /// is no guide: Zen 1 has `ssbd`, but KVM has only `virt-ssbd`. `None`: the kernel does not describe the processor.
     #[must_use]
-    pub fn detect() -> Option<Self> {
-        Self::parse(&std::fs::read_to_string("/proc/cpuinfo").ok()?)
+    pub fn detect(available: &BTreeSet<String>) -> Option<Self> {
+        Self::parse(&std::fs::read_to_string("/proc/cpuinfo").ok()?, available)
     }
 
-    fn parse(cpuinfo: &str) -> Option<Self> {
+    fn parse(cpuinfo: &str, available: &BTreeSet<String>) -> Option<Self> {
         let value = |name: &str| {
             let mut lines = cpuinfo.lines().filter_map(|line| line.split_once(':'));
             lines.find(|(known, _)| known.trim() == name).map(|(_, value)| value.trim())
         };
         let vendor = value("vendor_id")?;
-        let flags: Vec<&str> = value("flags")?.split_ascii_whitespace().collect();
-        let known: &[(&str, &str)] = match vendor {
-            "GenuineIntel" => &INTEL_MITIGATIONS,
-            "AuthenticAMD" | "HygonGenuine" => &AMD_MITIGATIONS,
-            _ => &[],
+        let (mitigations, features): (&[&str], &[&str]) = match vendor {
+            "GenuineIntel" => (&INTEL_MITIGATIONS, &INTEL_FEATURES),
+            "AuthenticAMD" | "HygonGenuine" => (&AMD_MITIGATIONS, &[]),
+            _ => (&[], &[]),
         };
-        let mitigations =
-            known.iter().filter(|(_, flag)| flags.contains(flag)).map(|(mitigation, _)| *mitigation).collect();
-        let model = format!("{}-{}-{}", value("cpu family")?, value("model")?, value("stepping")?);
-        Some(Self { vendor: vendor.to_owned(), model, mitigations })
+        let offered = |flags: &[&'static str]| flags.iter().copied().filter(|flag| available.contains(*flag)).collect();
+        Some(Self {
+            vendor: vendor.to_owned(),
+            model: format!("{}-{}-{}", value("cpu family")?, value("model")?, value("stepping")?),
+            mitigations: offered(mitigations),
+            features: offered(&[&FEATURES, features].concat()),
+        })
     }
 }
 
@@ -47,16 +57,24 @@ impl HostCpuInfo {
 mod tests {
     use super::*;
 
-    #[test]
-    fn cpuinfo_yields_model_and_mitigations() {
-        let intel = "processor\t: 0\nvendor_id\t: GenuineIntel\ncpu family\t: 6\nmodel\t\t: 85\nmodel name\t: Xeon\n\
-                     stepping\t: 7\nflags\t\t: fpu ssse3 pcid ibrs ibpb stibp ssbd md_clear\n\nprocessor\t: 1\n";
-        let known = HostCpuInfo::parse(intel).unwrap();
-        assert_eq!((known.vendor.as_str(), known.model.as_str()), ("GenuineIntel", "6-85-7"));
-        assert_eq!(known.mitigations, ["md-clear", "pcid", "spec-ctrl", "ssbd", "stibp"]);
+    const INTEL: &str = "processor\t: 0\nvendor_id\t: GenuineIntel\ncpu family\t: 6\nmodel\t\t: 85\nmodel name\t: Xeon\n\
+                         stepping\t: 7\nflags\t\t: fpu ssse3 pcid ibrs ibpb stibp ssbd md_clear\n\nprocessor\t: 1\n";
 
-        let amd = intel.replace("GenuineIntel", "AuthenticAMD").replace(" stibp", "");
-        assert_eq!(HostCpuInfo::parse(&amd).unwrap().mitigations, ["amd-ssbd", "ibpb"]);
-        assert_eq!(HostCpuInfo::parse("processor : 0\n"), None);
+    fn parse(cpuinfo: &str, available: &str) -> Option<HostCpuInfo> {
+        HostCpuInfo::parse(cpuinfo, &available.split(' ').map(str::to_owned).collect())
+    }
+
+    #[test]
+    fn cpuinfo_yields_the_model_and_qemu_the_flags() {
+        let intel = parse(INTEL, "ssse3 pcid ssbd ibpb smep arch-capabilities").unwrap();
+        assert_eq!((intel.vendor.as_str(), intel.model.as_str()), ("GenuineIntel", "6-85-7"));
+        assert_eq!((intel.mitigations, intel.features), (vec!["pcid", "ssbd"], vec!["smep", "arch-capabilities"]));
+        assert_eq!(parse("processor : 0\n", "smep"), None);
+    }
+
+    #[test]
+    fn zen_1_gets_only_the_flags_that_kvm_has() {
+        let zen = parse(&INTEL.replace("GenuineIntel", "AuthenticAMD"), "ibpb virt-ssbd smep arch-capabilities").unwrap();
+        assert_eq!((zen.mitigations, zen.features), (vec!["ibpb", "virt-ssbd"], vec!["smep"]));
     }
 }

@@ -11,7 +11,7 @@ use pollux_api::Blocker;
 use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuSpawnError, kvm_usable, qemu_version, tsc, x86_64_level,
+    Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuHardware, QemuSpawnError, available_hardware, kvm_usable, qemu_version, tsc, x86_64_level,
 };
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
@@ -110,11 +110,18 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         if super::tpm::swtpm_path().is_ok() {
             info = info.with_tpm();
         }
+        let hardware = available_hardware(self.binary(), self.accelerator()).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "new VMs get no optional CPU flags");
+            QemuHardware::default()
+        });
+        if let Some(q35) = &hardware.q35 {
+            info = info.with_q35(q35);
+        }
         if !kvm_usable() {
             return info;
         }
-        if let Some(HostCpuInfo { vendor, model, mitigations }) = HostCpuInfo::detect() {
-            info = info.with_cpu(&vendor, &model, &mitigations);
+        if let Some(HostCpuInfo { vendor, model, mitigations, features }) = HostCpuInfo::detect(&hardware.cpu_flags) {
+            info = info.with_cpu(&vendor, &model, &mitigations).with_cpu_features(&features);
         }
         match tsc() {
             Some((khz, scales)) => info.with_tsc(HostTscInfo { khz, scales }),

@@ -2,18 +2,21 @@
 //!
 //! The defaults are the best that every node supports now, so that the VM can run anywhere: the machine type of the
 //! oldest QEMU, and the highest x86-64 level common to all hosts. Distributions do not boot below their level: v2 for
-//! RHEL 9, v3 for RHEL 10. CPU vulnerability mitigation flags are added if all hosts have them. A VM keeps the machine
-//! type and CPU model that it was created with.
+//! RHEL 9, v3 for RHEL 10. CPU vulnerability mitigation flags are added if all hosts have them, and so are
+//! other useful flags unless the user names a level. A VM keeps the machine type and CPU model that it was created with.
 
 use std::collections::BTreeSet;
 
-use pollux_state::{ClusterState, feature_level::LONG_CPUS_SINCE, node::HostCapabilities};
+use pollux_state::{ClusterState, feature_level::{LARGE_GUESTS_SINCE, LONG_CPUS_SINCE}, node::HostCapabilities};
 
 /// The newest machine type that Pollux was tested with, as the version of the QEMU that introduced it. QEMU drops a
 /// machine type six years after its introduction.
 const NEWEST: (u32, u32) = (10, 0);
 /// The oldest QEMU that Pollux works with.
 const OLDEST: (u32, u32) = (7, 2);
+
+/// The default CPU model for a graphical installer.
+const GRAPHICAL: &str = "graphical";
 
 /// Levels of x86-64 as names of CPU models, each with QEMU's model and flags for it. AES and PCLMULQDQ belong to no
 /// level, but every processor of the last ten years has them, and encryption is ten times slower without them. RDRAND
@@ -30,31 +33,48 @@ const LEVELS: [(&str, &str); 2] = [
 
 /// Chooses the machine type and the CPU model of a VM. Empty: the best that all nodes have. `cpu` may also be a level.
 pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String) -> (String, String) {
-    let (machine, mut cpu) = choose(state.nodes.values().map(|node| &node.facts), machine, cpu);
+    let hosts = || state.nodes.values().map(|node| &node.facts);
+    let is_default = cpu.is_empty() || cpu.eq_ignore_ascii_case(GRAPHICAL);
+    let (machine, mut cpu) = choose(hosts(), machine, cpu);
     if state.level >= LONG_CPUS_SINCE && LEVELS.iter().any(|(_, level)| *level == cpu) {
-        cpu += &mitigation_flags(state.nodes.values().map(|node| &node.facts));
+        cpu += &common_flags(hosts(), HostCapabilities::cpu_mitigations);
+    }
+    if state.level >= LARGE_GUESTS_SINCE && is_default {
+        cpu += &common_flags(hosts(), HostCapabilities::cpu_features);
     }
     (machine, cpu)
 }
 
-/// The CPU mitigation flags that all hosts have.
-fn mitigation_flags<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>) -> String {
-    let flags_of = |host: &'a HostCapabilities| host.cpu_mitigations().collect::<BTreeSet<_>>();
-    let common = hosts.filter(|host| !host.qemu.is_empty()).map(flags_of).reduce(|all, one| &all & &one);
-    common.unwrap_or_default().iter().flat_map(|flag| [",+", flag]).collect()
+/// The CPU flags of one kind that all hosts have.
+fn common_flags<'a, Flags: Iterator<Item = &'a str>>(
+    hosts: impl Iterator<Item = &'a HostCapabilities>,
+    kind: impl Fn(&'a HostCapabilities) -> Flags,
+) -> String {
+    let flags = hosts.filter(|host| !host.qemu.is_empty()).map(|host| kind(host).collect::<BTreeSet<_>>());
+    flags.reduce(|all, one| &all & &one).unwrap_or_default().iter().flat_map(|flag| [",+", flag]).collect()
+}
+
+/// The oldest q35 type of hosts whose QEMUs all have a distribution's own types, such as `pc-q35-rhel9.4.0`.
+fn vendor_machine<'a>(hosts: &[&'a HostCapabilities]) -> Option<&'a str> {
+    let is_vendors = |q35: &&str| q35.strip_prefix("pc-q35-").is_some_and(|rest| rest.starts_with(char::is_alphabetic));
+    let types: Vec<&str> = hosts.iter().map(|host| host.q35().filter(is_vendors)).collect::<Option<_>>()?;
+    let numbers = |q35: &&str| q35.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse).collect::<Vec<u32>>();
+    types.into_iter().min_by_key(numbers)
 }
 
 fn choose<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>, machine: String, cpu: String) -> (String, String) {
     // Hosts that can run VMs.
     let hosts: Vec<&HostCapabilities> = hosts.filter(|host| !host.qemu.is_empty()).collect();
-    let machine = if machine.is_empty() {
+    let machine = if !machine.is_empty() {
+        machine
+    } else if let Some(machine) = vendor_machine(&hosts) {
+        machine.to_owned()
+    } else {
         let common = hosts.iter().filter_map(|host| host.qemu_version()).min().unwrap_or(OLDEST);
         let (major, minor) = common.clamp(OLDEST, NEWEST);
         format!("pc-q35-{major}.{minor}")
-    } else {
-        machine
     };
-    let graphical = cpu.eq_ignore_ascii_case("graphical");
+    let graphical = cpu.eq_ignore_ascii_case(GRAPHICAL);
     let level = if graphical && hosts.iter().any(|host| host.accelerator == "tcg") {
         // QEMU's emulation of AVX2 crashes graphical installers.
         Some(0)
@@ -107,9 +127,19 @@ mod tests {
             )
         };
         let hosts = [host(&["md-clear", "pcid", "ssbd"]), host(&["pcid", "ssbd"]), HostCapabilities::default()];
-        assert_eq!(mitigation_flags(hosts.iter()), ",+pcid,+ssbd");
+        assert_eq!(common_flags(hosts.iter(), HostCapabilities::cpu_mitigations), ",+pcid,+ssbd");
         let emulated = HostCapabilities { qemu: "10.0.2".into(), ..HostCapabilities::default() };
-        assert_eq!(mitigation_flags([&hosts[0], &emulated].into_iter()), "");
+        assert_eq!(common_flags([&hosts[0], &emulated].into_iter(), HostCapabilities::cpu_mitigations), "");
+    }
+
+    #[test]
+    fn a_distribution_with_its_own_machine_types_gets_the_oldest_of_them() {
+        let machine = |types: &[&str]| {
+            let host = |q35: &&str| HostCapabilities { qemu: "9.1.0".into(), ..Default::default() }.with_q35(q35);
+            choose(types.iter().map(host).collect::<Vec<_>>().iter(), String::new(), String::new()).0
+        };
+        assert_eq!(machine(&["pc-q35-rhel10.0.0", "pc-q35-rhel9.6.0"]), "pc-q35-rhel9.6.0");
+        assert_eq!(machine(&["pc-q35-9.1", "pc-q35-9.1"]), "pc-q35-9.1");
     }
 
     #[test]
