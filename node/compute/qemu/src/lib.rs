@@ -20,6 +20,7 @@ mod device_checkpoint;
 mod device_state;
 mod device_state_layout;
 mod fd_passing;
+mod firmware_descriptors;
 mod fork_exec;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -14,8 +14,10 @@ use std::{
 use aws_lc_rs::digest;
 use bytes::Bytes;
 
-use crate::{boot_files::sealed_memfd, secure_boot::with_certificates};
+use crate::{boot_files::sealed_memfd, firmware_descriptors, secure_boot::with_certificates};
 
+/// The directory of Debian's package `ovmf`.
+const DEFAULT_DIRECTORY: &str = "/usr/share/OVMF";
 /// The code, and the variables of a new machine, as Debian's package `ovmf` names them: 4 MiB in all.
 const CODE: &str = "OVMF_CODE_4M.fd";
 const VARIABLES: &str = "OVMF_VARS_4M.fd";
@@ -60,8 +62,8 @@ impl InstalledUefiFirmware {
     /// # Errors
     /// See [`UefiError`].
     pub fn read(directory: &Path) -> Result<Self, UefiError> {
-        let code = directory.join(CODE);
-        Self::new(&read_image(&code)?, code, &read_variables(&directory.join(VARIABLES))?)
+        let (code, variables) = locate(directory, false);
+        Self::new(&read_image(&code)?, code, &read_variables(&variables)?)
     }
 
     /// The same for the firmware with Secure Boot.
@@ -69,7 +71,7 @@ impl InstalledUefiFirmware {
     /// # Errors
     /// See [`UefiError`].
     pub fn read_secure(directory: &Path) -> Result<Self, UefiError> {
-        let (code, path) = (directory.join(SECURE_CODE), directory.join(SECURE_VARIABLES));
+        let (code, path) = locate(directory, true);
         let code_bytes = read_image(&code)?;
         let enrolled = with_certificates(&read_variables(&path)?);
         let variables = enrolled.ok_or(UefiError::Invalid { path, why: "it holds no keys for Secure Boot" })?;
@@ -104,6 +106,16 @@ impl InstalledUefiFirmware {
     pub fn code(&self) -> io::Result<OwnedFd> {
         self.code.try_clone()
     }
+}
+
+/// The paths of the code and the variables. If the default directory lacks them, the host's descriptors name them.
+fn locate(directory: &Path, secure_boot: bool) -> (PathBuf, PathBuf) {
+    let (code, variables) = if secure_boot { (SECURE_CODE, SECURE_VARIABLES) } else { (CODE, VARIABLES) };
+    let named = (directory.join(code), directory.join(variables));
+    if named.0.exists() || directory != Path::new(DEFAULT_DIRECTORY) {
+        return named;
+    }
+    firmware_descriptors::find(Path::new(firmware_descriptors::DESCRIPTORS), secure_boot).unwrap_or(named)
 }
 
 /// Tells whether these bytes begin like the variables of a firmware.
