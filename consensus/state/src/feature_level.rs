@@ -93,6 +93,8 @@ pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
 pub const REVISIONS_SINCE: u32 = 7;
 /// The level from which the cluster rebuilds replicas, evacuates hosts, knows racks and sends notifications.
 pub const HEALING_SINCE: u32 = 7;
+/// The level from which lockstep protects a VM with a TPM.
+pub const LOCKSTEP_TPM_SINCE: u32 = 7;
 /// The level from which VMs can have more CPU flags, more than eight volumes, resource limits, a random number
 /// generator and a generation ID.
 pub const LARGE_GUESTS_SINCE: u32 = 7;

@@ -59,8 +59,8 @@ impl ClusterState {
     /// # Errors
     /// The reason why none could.
     pub fn check_lockstep(&self, spec: &VmSpec) -> Result<(), Refusal> {
-        if spec.tpm().is_some() {
-            let why = "lockstep cannot protect a VM with a TPM, whose state is outside of QEMU; use restart protection";
+        if spec.tpm().is_some() && self.level < crate::feature_level::LOCKSTEP_TPM_SINCE {
+            let why = "lockstep cannot protect a VM with a TPM until all nodes are upgraded; use restart protection";
             return Err(Refusal::invalid("protection", why));
         }
         self.check_failover_possible("lockstep")?;

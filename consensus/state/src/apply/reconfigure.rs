@@ -5,6 +5,7 @@ use alloc::{boxed::Box, format, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     command::{ApplyOutcome, Refusal},
+    feature_level::LOCKSTEP_TPM_SINCE,
     id::{Generation, Incarnation, MacAddr, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
@@ -30,10 +31,10 @@ impl LogEntryApplier<'_> {
         let protection = change.protection.filter(|protection| *protection != vm.protection);
         if let Some(protection) = protection {
             self.state.check_protection(&next, protection)?;
-        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() {
+        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() && self.state.level < LOCKSTEP_TPM_SINCE {
             let name = &vm.spec.name;
             let reason =
-                format!("lockstep cannot protect a VM with a TPM; run `pollux vm protect {name} restart` first");
+                format!("lockstep cannot protect a VM with a TPM until all nodes are upgraded; run `pollux vm protect {name} restart` first");
             return Err(Refusal::invalid("tpm", reason));
         }
         if let Some(placement) = &change.placement {

@@ -270,12 +270,13 @@ fn nic_vlans_are_validated_and_need_their_level() {
 }
 
 #[test]
-fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
+fn a_tpm_and_lockstep_exclude_each_other_only_below_level_7() {
     let disks = Some([AttachedDisk::tpm(DATA)].into());
     let tpm = change_web(VmSpecChange { disks, ..VmSpecChange::default() });
     assert_eq!(tpm.level(), crate::feature_level::WINDOWS_SINCE);
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, create("web", N1, STOP));
+    let level = core::mem::replace(&mut cluster.state.level, crate::feature_level::WINDOWS_SINCE);
 
     cluster.accept(N1, protect(Protection::Lockstep));
     cluster.refuse_with(N1, tpm.clone(), "with a TPM");
@@ -284,4 +285,7 @@ fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
     cluster.accept(N1, tpm);
     cluster.refuse_with(N1, protect(Protection::Lockstep), "with a TPM");
     cluster.refuse_with(N1, detach(cluster.data().generation.0), "--tpm no");
+
+    cluster.state.level = level;
+    cluster.accept(N1, protect(Protection::Lockstep));
 }

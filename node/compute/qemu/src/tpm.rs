@@ -11,6 +11,7 @@
 //!
 //! [ADR 0043]: ../../../../docs/adr/0043-tpm-and-secure-boot.md
 
+mod saved_state_cache;
 mod state_file;
 
 use std::{
@@ -29,7 +30,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use self::state_file::SwtpmStateFile;
+use self::{saved_state_cache::SavedStateCache, state_file::SwtpmStateFile};
 use crate::{
     ChildProcess, QemuExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner,
     fd_passing::{self, pair},
@@ -184,13 +185,17 @@ async fn relay<F: Future<Output = ()>>(
 ) -> io::Result<()> {
     let mut commands: Option<TpmChannel> = None;
     let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
-    let mut reply_by = None;
+    let (mut reply_by, mut saved) = (None, SavedStateCache::default());
     loop {
         let mut working = None;
         let (response, from, to) = tokio::select! {
             biased;
             received = fd_passing::receive(&control.qemu, &mut request) => {
                 let Ok((bytes @ 1.., passed)) = received else { return Ok(()) };
+                if let Some(reply) = saved.on_request(&request[..bytes]) {
+                    let Ok(()) = control.qemu.write_all(reply).await else { return Ok(()) };
+                    continue;
+                }
                 // The only descriptor that QEMU passes is its channel for commands. swtpm gets one of ours instead.
                 let mut theirs = None;
                 if let Some(passed) = passed {
@@ -205,6 +210,7 @@ async fn relay<F: Future<Output = ()>>(
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 bytes => {
                     reply_by = None;
+                    saved.on_reply(&reply[..bytes]);
                     (reply[..bytes].to_vec(), TpmStateSource::Machine, &mut control.qemu)
                 }
             },
@@ -212,6 +218,7 @@ async fn relay<F: Future<Output = ()>>(
             // Like swtpm, treat one read as one command: its length field comes from the guest.
             Some((read, channel)) = async { let it = commands.as_mut()?; Some((it.qemu.read(&mut command).await, it)) } => {
                 let Ok(bytes @ 1..) = read else { return Ok(()) };
+                saved.clear();
                 working = Some(busy.lock().await);
                 (execute(&mut channel.swtpm, &command[..bytes]).await?, TpmStateSource::Guest, &mut channel.qemu)
             }

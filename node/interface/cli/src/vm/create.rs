@@ -103,7 +103,7 @@ pub(crate) struct CreateVmArgs {
     /// Only boot signed loaders. Implies --firmware uefi.
     #[arg(long)]
     secure_boot: bool,
-    /// Add a TPM 2.0. Such a VM cannot use lockstep.
+    /// Add a TPM 2.0.
     #[arg(long)]
     tpm: bool,
     /// Volume for the state of that TPM [default: a new one, NAME-tpm, in the pools of the first volume].

@@ -73,7 +73,7 @@ fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
 fn protect(vm: &VmView) -> WebUiAction {
     let others = PROTECTIONS
         .iter()
-        .filter(|(kind, ..)| *kind != vm.protection && (*kind != Protection::Lockstep || vm.tpm.is_none()));
+        .filter(|(kind, ..)| *kind != vm.protection);
     let presets =
         others.map(|(kind, label, name)| FormPreset::new(label, format!(" {name}"), json!({ "protection": kind })));
     verb(vm, "Protect", "protect")
