@@ -59,6 +59,7 @@ pub mod unprotected_time;
 pub mod validation;
 pub mod vlan;
 pub mod vm;
+pub mod vm_generation_id;
 pub mod volume;
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::{
     smbios_uuid::SmbiosUuid,
     unprotected_time::UnprotectedTime,
     vlan::VlanTrunk,
+    vm_generation_id::VmGenerationId,
 };
 
 /// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority` and hotplugged
@@ -71,6 +72,12 @@ pub struct VmSpec {
     /// Its machine suits Windows: a clock in local time, and Hyper-V's interfaces under KVM.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub windows: bool,
+    /// It has a virtio random number generator.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub rng: bool,
+    /// It has a device that shows the guest its [`Vm::generation_id`].
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub vmgenid: bool,
 }
 
 /// The action when a guest's watchdog expires.
@@ -181,6 +188,12 @@ pub struct VmSpecChange {
     /// As [`VmSpec::windows`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
+    /// As [`VmSpec::rng`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rng: Option<bool>,
+    /// As [`VmSpec::vmgenid`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vmgenid: Option<bool>,
     /// New affinity rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Box<AffinityRules>>,
@@ -281,6 +294,8 @@ impl VmSpec {
             screen,
             secure_boot,
             windows,
+            rng,
+            vmgenid,
             placement: _,
             protection: _,
             expect: _,
@@ -310,6 +325,8 @@ impl VmSpec {
             screen: screen.unwrap_or(self.screen),
             secure_boot: secure_boot.unwrap_or(self.secure_boot),
             windows: windows.unwrap_or(self.windows),
+            rng: rng.unwrap_or(self.rng),
+            vmgenid: vmgenid.unwrap_or(self.vmgenid),
         };
         with.assign_ports()
     }
@@ -663,6 +680,9 @@ pub struct Vm {
     /// The time for which it lacked its protection.
     #[serde(default, skip_serializing_if = "UnprotectedTime::is_none")]
     pub exposure: UnprotectedTime,
+    /// Assigned when it starts with [`VmSpec::vmgenid`]. Unrelated to `generation`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation_id: Option<VmGenerationId>,
 }
 
 /// A requested reboot.

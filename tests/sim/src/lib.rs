@@ -57,6 +57,8 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         screen: false,
         secure_boot: false,
         windows: false,
+        rng: false,
+        vmgenid: false,
         priority: VmPlacementPriority::Normal,
     }
 }

@@ -54,6 +54,8 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         screen: false,
         secure_boot: false,
         windows: false,
+        rng: false,
+        vmgenid: false,
         priority: VmPlacementPriority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };

@@ -34,9 +34,11 @@ impl LogEntryApplier<'_> {
         }
         let revived = !matches!(vm.phase, VmOwnershipPhase::Stopped { .. });
         let uuid = (self.state.level >= UUIDS_SINCE).then(|| SmbiosUuid::from_proposal(self.proposal.id));
+        let start = self.proposal.id;
         let vm = self.vm_mut(id)?;
         vm.end_run();
         vm.spec.uuid = vm.spec.uuid.or(uuid);
+        vm.assign_generation_id(start);
         let how = format!("{STARTS}{}", if revived { " again after a restart of the daemon" } else { "" });
         self.grant_ownership(id, owner, failed_migration.map(|op| (op, ", and the guest with it")), &how)
     }

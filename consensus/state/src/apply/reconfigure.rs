@@ -164,7 +164,7 @@ fn has_volume(disks: &[AttachedDisk], volume: VolumeId) -> bool {
 
 /// The changed settings, by their names on the command line.
 fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
-    let all: [(&str, bool); 18] = [
+    let all = [
         ("name", old.name != new.name),
         ("autostart", old.autostart != new.autostart),
         ("volumes", old.disks != new.disks),
@@ -183,6 +183,8 @@ fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("tpm", old.tpm() != new.tpm()),
         ("secure-boot", old.secure_boot != new.secure_boot),
         ("windows", old.windows != new.windows),
+        ("rng", old.rng != new.rng),
+        ("vmgenid", old.vmgenid != new.vmgenid),
     ];
     all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
 }

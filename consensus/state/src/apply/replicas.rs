@@ -112,6 +112,7 @@ impl LogEntryApplier<'_> {
         );
         let wanted = self.state.wanted_replicas(volume);
         self.event(EventSubject::volume(id), text);
+        self.state.expire_generation_ids(id);
         let volume = self.volume_mut(id)?;
         if volume.holder.is_some() {
             // The leader cannot reach the holder's node.

@@ -33,6 +33,7 @@ impl LogEntryApplier<'_> {
             generation: Generation::default(),
             phase: VmOwnershipPhase::Stopped { cause: VmStopCause::New },
             failed_starts: 0,
+            generation_id: None,
             since: now,
             created: now,
             protection: Protection::default(),

@@ -154,6 +154,7 @@ impl LogEntryApplier<'_> {
             let text = format!("volume {} was rolled back to {to}", volume.name);
             empty.into_iter().try_for_each(|pool| self.insert_replica(id, pool).map(drop))?;
             self.keep_wanted_replicas(id, wanted);
+            self.state.expire_generation_ids(id);
             self.event(EventSubject::volume(id), text);
         }
         Ok(ApplyOutcome::Done)

@@ -167,6 +167,9 @@ fn check_vm(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Check
     let expected = if rights { old.generation.next() } else { old.generation };
     let what = "the generation rises by one when the owner or who may take over changes, and only then";
     require(new.generation == expected, what, || describe(old, new))?;
+    let is_start = matches!(transition.proposal.command, Command::Vm(VmCommand::Claim { .. }));
+    let keeps_id = old.generation_id == new.generation_id || is_start || new.phase.owner().is_none();
+    require(keeps_id, "a running VM keeps its generation ID", || describe(old, new))?;
     check_pair(old, new, transition)?;
     check_takeover(old, new, transition.proposal)?;
     check_phase(old, new, transition)?;

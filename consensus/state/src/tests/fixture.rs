@@ -378,6 +378,8 @@ pub(super) fn spec(name: &str) -> VmSpec {
         screen: false,
         secure_boot: false,
         windows: false,
+        rng: false,
+        vmgenid: false,
         priority: VmPlacementPriority::Normal,
     }
 }

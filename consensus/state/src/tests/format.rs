@@ -409,6 +409,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         screen: true,
         secure_boot: true,
         windows: true,
+        rng: true,
+        vmgenid: true,
         ..spec("web")
     };
     let phase = stopped(VmStopCause::QemuEnded(text()));

@@ -12,6 +12,7 @@ use pollux_replication::{
 use pollux_state::{
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
+    vm_generation_id::VmGenerationId,
 };
 use pollux_vm::VmEffectTicket;
 use pollux_volume::{DriveStats, Volume, VolumeHandle, VolumeHandover};
@@ -108,6 +109,8 @@ pub struct GuestLaunchRequest {
     pub spec: VmSpec,
     /// The generation for which it is made, for names and logs.
     pub generation: Generation,
+    /// The VM generation ID that its guest sees.
+    pub generation_id: Option<VmGenerationId>,
     /// The initial state of the guest.
     pub from: GuestInitialState,
     /// Its NICs offer checksum and segmentation offload. It can then only migrate to nodes that offer them too.

@@ -373,6 +373,8 @@ impl QemuMachineFactory {
             firmware: sockets.firmware,
             tpm,
             windows: spec.windows,
+            rng: spec.rng,
+            generation_id: request.generation_id.filter(|_| spec.vmgenid).map(|id| id.guid.to_string()),
             role,
             identity: self.users.for_vm(request.vm),
             cgroup: group.map(VmCgroup::procs),

@@ -157,7 +157,7 @@ impl QemuMachine {
     }
 
     /// Loads another machine's device state into one started as [`crate::QemuLaunchPurpose::Incoming`], whose memory must already
-    /// equal that machine's. It changes no page of it. Afterwards the machine is paused.
+    /// equal that machine's. It changes no byte of it, though it rewrites the VM generation ID. Afterwards the machine is paused.
     ///
     /// # Errors
     /// See [`DeviceStateLoadError`]; the machine is useless then.

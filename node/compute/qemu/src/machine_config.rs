@@ -147,6 +147,10 @@ pub struct MachineConfig {
     pub tpm: Option<OwnedFd>,
     /// The RTC uses the host's local time, and under KVM Hyper-V enlightenments are on. Must match across a migration.
     pub windows: bool,
+    /// The machine has a virtio random number generator. Must match across a migration.
+    pub rng: bool,
+    /// The VM generation ID. QEMU writes it into guest memory at each load, so it must match across a migration.
+    pub generation_id: Option<String>,
     /// The purpose: to boot, or to wait for device state.
     pub role: QemuLaunchPurpose,
     /// The user to run as; `None` keeps the daemon's user, for a daemon that is not root. With [`Accelerator::Kvm`] the
@@ -213,7 +217,7 @@ impl MachineConfig {
         if !self.binary.is_absolute() {
             return Err(MachineConfigError::RelativeBinary(self.binary.clone()));
         }
-        if let Some(uuid) = self.uuid.as_ref().filter(|uuid| !is_uuid(uuid)) {
+        if let Some(uuid) = self.uuid.iter().chain(&self.generation_id).find(|uuid| !is_uuid(uuid)) {
             return Err(MachineConfigError::Uuid(uuid.clone()));
         }
         if self.vcpus == 0 {
@@ -322,6 +326,12 @@ impl MachineConfig {
             line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
             line.with("-device", pci_devices::virtio_serial(self.virtio).to_cli_arg());
             line.with("-device", format!("virtserialport,bus=channels.0,nr=1,chardev=agent,name={CHANNEL}"));
+        }
+        if self.rng {
+            line.with("-device", pci_devices::rng(self.virtio).to_cli_arg());
+        }
+        if let Some(guid) = &self.generation_id {
+            line.with("-device", format!("vmgenid,guid={guid}"));
         }
         if self.screen {
             self.add_screen(&mut line, matches!(boot, BootFiles::Disk));
@@ -448,6 +458,8 @@ mod tests {
             firmware: None,
             tpm: None,
             windows: false,
+            rng: false,
+            generation_id: None,
             role,
             identity: None,
             cgroup: None,

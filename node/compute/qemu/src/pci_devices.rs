@@ -20,6 +20,8 @@ pub const CDROM_DRIVES: u8 = 2;
 /// PCI slots of the video card and of the controller for the pointer.
 const VIDEO_SLOT: usize = 0x1;
 const USB_SLOT: usize = 0x2;
+/// PCI slot of the random number generator.
+const RNG_SLOT: usize = 0x3;
 /// PCI slot of the virtio-serial controller.
 const CHANNELS_SLOT: usize = 0x6;
 /// PCI slot of the first NIC on the root bus; the others follow. Lower slots belong to the chipset and to Pollux's own
@@ -135,6 +137,11 @@ pub(crate) fn virtio_serial(virtio: VirtioOptions) -> QemuDevice {
     let properties =
         [("id", json!("channels")), ("max_ports", json!(2)), ("addr", json!(format!("{CHANNELS_SLOT:#x}")))];
     QemuDevice::virtio("virtio-serial-pci", virtio, properties)
+}
+
+/// A random number generator, fed by the host's `getrandom`.
+pub(crate) fn rng(virtio: VirtioOptions) -> QemuDevice {
+    QemuDevice::virtio("virtio-rng-pci", virtio, [("addr", json!(format!("{RNG_SLOT:#x}")))])
 }
 
 /// The video card, and a pointer that reports its position instead of movements. Every installer has drivers for them.

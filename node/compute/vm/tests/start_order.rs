@@ -66,6 +66,8 @@ impl SingleNodeClusterLog {
             screen: false,
             secure_boot: false,
             windows: false,
+            rng: false,
+            vmgenid: false,
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });

@@ -164,6 +164,8 @@ impl ApiViewBuilder<'_> {
             machine: spec.machine.clone(),
             cpu: spec.cpu.clone(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
+            rng: spec.rng,
+            generation_id: vm.generation_id.filter(|_| spec.vmgenid).map(|id| id.guid.to_string()),
             hotplug: spec.ports.is_some(),
             watchdog: spec_conversions::watchdog_to_api(spec.watchdog),
             priority: spec_conversions::priority_to_api(spec.priority),

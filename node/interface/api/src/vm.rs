@@ -165,6 +165,12 @@ pub struct VmView {
     /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next start.
     #[serde(default)]
     pub uuid: Option<String>,
+    /// True if it has a virtio random number generator.
+    #[serde(default)]
+    pub rng: bool,
+    /// Its VM generation ID; `null`: it has no such device, or gets a new ID at its next start.
+    #[serde(default)]
+    pub generation_id: Option<String>,
     /// True if volumes and NICs can be hotplugged.
     #[serde(default)]
     pub hotplug: bool,

@@ -68,6 +68,10 @@ pub struct VmSpecFile {
     pub cpu: Option<String>,
     /// Enable hotplug of volumes and NICs.
     pub hotplug: Option<bool>,
+    /// Add a virtio random number generator.
+    pub rng: Option<bool>,
+    /// Add a VM generation ID.
+    pub vmgenid: Option<bool>,
     /// Action when the guest hangs: `none` or `restart`.
     pub watchdog: Option<GuestWatchdogAction>,
     /// Placement priority: `high`, `normal` or `low`.
@@ -126,6 +130,8 @@ impl From<VmSpecFile> for CreateVm {
             machine: file.machine.unwrap_or_default(),
             cpu: file.cpu.unwrap_or_default(),
             hotplug: file.hotplug,
+            rng: file.rng,
+            vmgenid: file.vmgenid,
             watchdog: file.watchdog.unwrap_or_default(),
             priority: file.priority.unwrap_or_default(),
             autostart: file.autostart.unwrap_or(true),
@@ -165,6 +171,8 @@ impl From<CreateVm> for VmSpecFile {
             machine: Some(vm.machine),
             cpu: Some(vm.cpu),
             hotplug: vm.hotplug,
+            rng: vm.rng,
+            vmgenid: vm.vmgenid,
             watchdog: unless_default(vm.watchdog),
             priority: unless_default(vm.priority),
             autostart: Some(vm.autostart),

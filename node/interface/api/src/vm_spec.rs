@@ -137,6 +137,12 @@ pub struct CreateVm {
     /// Enable hotplug of volumes and NICs; by default if the machine type supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hotplug: Option<bool>,
+    /// Add a virtio random number generator; by default once all nodes support it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rng: Option<bool>,
+    /// Add a VM generation ID, which changes after a rollback or restore; by default once all nodes support it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vmgenid: Option<bool>,
     /// Action when the guest hangs. The guest must use its watchdog.
     #[serde(default, skip_serializing_if = "is_default")]
     pub watchdog: GuestWatchdogAction,
@@ -233,6 +239,12 @@ pub struct SetVm {
     /// Use a local-time clock and Hyper-V enlightenments. Changes nothing else.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
+    /// Add a virtio random number generator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rng: Option<bool>,
+    /// Add a VM generation ID, which changes after a rollback or restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vmgenid: Option<bool>,
     /// All affinity rules. They apply to the next start or migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<SetVmAffinity>,
@@ -268,6 +280,8 @@ impl CreateVm {
             machine: changes.machine.unwrap_or(self.machine),
             cpu: changes.cpu.unwrap_or(self.cpu),
             hotplug: changes.hotplug.or(self.hotplug),
+            rng: changes.rng.or(self.rng),
+            vmgenid: changes.vmgenid.or(self.vmgenid),
             watchdog: changes.watchdog.unwrap_or(self.watchdog),
             priority: changes.priority.unwrap_or(self.priority),
             autostart: changes.autostart.unwrap_or(self.autostart),
@@ -304,6 +318,8 @@ impl CreateVm {
             machine: changed(&self.machine, &new.machine),
             cpu: changed(&self.cpu, &new.cpu),
             hotplug: changed(&self.hotplug, &new.hotplug).flatten(),
+            rng: changed(&self.rng, &new.rng).flatten(),
+            vmgenid: changed(&self.vmgenid, &new.vmgenid).flatten(),
             watchdog: changed(&self.watchdog, &new.watchdog),
             priority: changed(&self.priority, &new.priority),
             autostart: changed(&self.autostart, &new.autostart),

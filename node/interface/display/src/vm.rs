@@ -175,6 +175,8 @@ pub fn pending_changes(next: &SetVm) -> String {
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
         next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
         next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
+        next.rng.map(|has| format!("{} random number generator", if has { "a" } else { "no" })),
+        next.vmgenid.map(|has| format!("{} VM generation ID", if has { "a" } else { "no" })),
         screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
         watchdog.map(|watchdog| match watchdog {
             GuestWatchdogAction::None => "no watchdog".to_owned(),

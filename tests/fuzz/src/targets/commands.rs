@@ -271,6 +271,8 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         screen: false,
         secure_boot: false,
         windows: false,
+        rng: false,
+        vmgenid: false,
         priority: VmPlacementPriority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {

@@ -103,6 +103,8 @@ impl QemuFixture {
             firmware: None,
             tpm: None,
             windows: false,
+            rng: false,
+            generation_id: None,
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,

@@ -5,7 +5,7 @@ use pollux_http::Cluster as _;
 use pollux_leader::LeaderContext as _;
 use pollux_state::{
     ClusterState, Command, VmCommand,
-    feature_level::HOTPLUG_SINCE,
+    feature_level::{HOTPLUG_SINCE, LARGE_GUESTS_SINCE},
     id::NodeId,
     placement::{VmScheduler, VmToPlace},
     vm::{AffinityRules, AttachedDisk, DesiredVmState, VmSpec},
@@ -199,7 +199,8 @@ impl DaemonApiService {
         // An older daemon would create a machine without the channel, to which such a guest cannot migrate.
         let guest_agent = state.level >= GUEST_AGENT_LEVEL;
         let default_hotplug = request.hotplug.is_none() && state.level >= HOTPLUG_SINCE;
-        let spec = VmSpec { nics, disks, machine, cpu, guest_agent, ..spec_from_api(request) };
+        let [rng, vmgenid] = [request.rng, request.vmgenid].map(|on| on.unwrap_or(state.level >= LARGE_GUESTS_SINCE));
+        let spec = VmSpec { nics, disks, machine, cpu, guest_agent, rng, vmgenid, ..spec_from_api(request) };
         Ok(if default_hotplug && spec.supports_hotplug() { spec.with_ports() } else { spec.assign_ports() })
     }
 }

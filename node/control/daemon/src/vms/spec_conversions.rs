@@ -32,6 +32,8 @@ pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> Creat
         machine: spec.machine.clone(),
         cpu: spec.cpu.clone(),
         hotplug: Some(spec.ports.is_some()),
+        rng: Some(spec.rng),
+        vmgenid: Some(spec.vmgenid),
         watchdog: watchdog_to_api(spec.watchdog),
         priority: priority_to_api(spec.priority),
         autostart: spec.autostart,
@@ -61,6 +63,8 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
         watchdog: watchdog_from_api(request.watchdog),
         priority: priority_from_api(request.priority),
         windows: request.windows,
+        rng: request.rng.unwrap_or_default(),
+        vmgenid: request.vmgenid.unwrap_or_default(),
         nics: Vec::new(),
         disks: Vec::new(),
         guest_agent: false,
@@ -85,6 +89,8 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         screen: request.screen,
         secure_boot: request.secure_boot,
         windows: request.windows,
+        rng: request.rng,
+        vmgenid: request.vmgenid,
         protection: request.protection.map(protection_from_api),
         ..VmSpecChange::default()
     }

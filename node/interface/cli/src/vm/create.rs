@@ -328,6 +328,8 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         machine: flags.machine,
         cpu: flags.cpu,
         hotplug: flags.no_hotplug.then_some(false),
+        rng: None,
+        vmgenid: None,
         watchdog: flags.watchdog.map(GuestWatchdogAction::from),
         priority: flags.priority.map(VmPlacementPriority::from),
         autostart: flags.no_autostart.then_some(false),

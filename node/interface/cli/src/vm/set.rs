@@ -107,6 +107,12 @@ struct VmSettingChangeArgs {
     /// Add a screen, a pointing device and two CD-ROM drives.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     screen: Option<bool>,
+    /// Add a virtio random number generator.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    rng: Option<bool>,
+    /// Add a VM generation ID, which tells the guest of a rollback or restore. Domain controllers need it.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    vmgenid: Option<bool>,
     /// Restart the VM if its guest hangs; applies from the next start. The guest must feed the watchdog, for example
     /// with systemd's RuntimeWatchdogSec.
     #[arg(long, value_enum, value_name = "REACTION")]
@@ -215,6 +221,8 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         tpm: changes.tpm,
         tpm_state: changes.tpm_state,
         windows: changes.windows,
+        rng: changes.rng,
+        vmgenid: changes.vmgenid,
         ..SetVm::default()
     })
 }

@@ -99,6 +99,8 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("{uefi}, its variables in volume {volume}"))));
     rows.extend(vm.tpm.iter().map(|volume| ("tpm", format!("2.0, its state in volume {volume}"))));
     rows.extend(vm.windows.then(|| ("windows", WINDOWS.to_owned())));
+    rows.extend(vm.rng.then(|| ("rng", "virtio".to_owned())));
+    rows.extend(vm.generation_id.clone().map(|id| ("vmgenid", id)));
     if vm.protection != Protection::None {
         rows.push(("protection", protection(vm, now)));
         rows.extend(vm.unprotected.map(|time| ("unprotected", unprotected(time))));
