@@ -8,20 +8,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     id::{MacAddr, VolumeId},
-    limits::{DISKS_MAX, NICS_MAX},
+    limits::{DATA_DISKS_MAX, DISKS_PER_PORT_GROUP, NICS_MAX},
     vm::{DiskRole, Nic, VmSpec},
 };
 
-/// The port number of each device, below [`DISKS_MAX`] or [`NICS_MAX`].
+/// The port number of each device, below [`DATA_DISKS_MAX`] or [`NICS_MAX`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotplugPortAssignments {
     /// The port of each disk that the guest sees.
     pub disks: BTreeMap<VolumeId, u8>,
     /// The port of each NIC.
     pub nics: BTreeMap<MacAddr, u8>,
+    /// Groups of disk ports beyond the first. Each port lengthens a checkpoint, so a VM gets them only when it needs
+    /// them. It then keeps them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub extra_disk_groups: u8,
+}
+
+fn is_zero(number: &u8) -> bool {
+    *number == 0
 }
 
 impl VmSpec {
+    /// The number of disks that its machine has room for.
+    #[must_use]
+    pub fn disk_slot_count(&self) -> usize {
+        (1 + self.ports.as_ref().map_or(0, |ports| usize::from(ports.extra_disk_groups))) * DISKS_PER_PORT_GROUP
+    }
+
     /// The same VM with ports.
     #[must_use]
     pub fn with_ports(self) -> Self {
@@ -35,12 +49,14 @@ impl VmSpec {
         let disks = self.disks.iter().filter(|disk| disk.role == DiskRole::Data).map(|disk| disk.volume);
         if let Some(ports) = &mut self.ports {
             assign(&mut ports.disks, disks);
+            let needed = ports.disks.values().max().map_or(0, |last| usize::from(*last) / DISKS_PER_PORT_GROUP);
+            ports.extra_disk_groups = ports.extra_disk_groups.max(u8::try_from(needed).unwrap_or(u8::MAX));
             assign(&mut ports.nics, self.nics.iter().map(|nic| nic.mac));
         }
         self
     }
 
-    /// The slot of each disk that the guest sees, below [`DISKS_MAX`]: its port, or its number on the root bus.
+    /// The slot of each disk that the guest sees, below [`DATA_DISKS_MAX`]: its port, or its number on the root bus.
     pub fn disk_slots(&self) -> impl Iterator<Item = (VolumeId, usize)> {
         self.data_disks().enumerate().map(|(number, disk)| {
             let port = self.ports.as_ref().and_then(|ports| ports.disks.get(&disk.volume));
@@ -63,7 +79,8 @@ impl VmSpec {
         let nics: BTreeSet<MacAddr> = self.nics.iter().map(|nic| nic.mac).collect();
         ports.disks.keys().eq(&disks)
             && ports.nics.keys().eq(&nics)
-            && are_distinct(ports.disks.values(), DISKS_MAX)
+            && self.disk_slot_count() <= DATA_DISKS_MAX
+            && are_distinct(ports.disks.values(), self.disk_slot_count())
             && are_distinct(ports.nics.values(), NICS_MAX)
     }
 }

@@ -32,8 +32,14 @@ pub const VOLUME_BYTES: core::ops::RangeInclusive<u64> = 1 << 20..=16 << 40;
 pub const SECTOR_BYTES: u64 = 512;
 /// Replicas are stored in whole blocks of this size, in bytes.
 pub const VOLUME_BLOCK_BYTES: u64 = 4096;
-/// Volumes of one VM.
-pub const DISKS_MAX: usize = 8;
+/// Volumes of one VM: its disks, two ISOs, firmware variables and TPM state.
+pub const DISKS_MAX: usize = DATA_DISKS_MAX + 4;
+/// The same below [`crate::feature_level::LARGE_GUESTS_SINCE`].
+pub const DISKS_MAX_LEVEL_6: usize = 8;
+/// Disks that a guest sees.
+pub const DATA_DISKS_MAX: usize = 24;
+/// Disks in a VM without hotplug ports. One with ports has them in groups of this many.
+pub const DISKS_PER_PORT_GROUP: usize = 8;
 /// CD-ROM drives of a VM with a screen: one for an installer, and one for its drivers.
 pub const CDROM_DRIVES: u8 = 2;
 /// Length of a pool's path, in bytes.

@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 
 use crate::{
     limits::{
-        APPEND_MAX, BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DISKS_MAX, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX,
+        APPEND_MAX, BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX,
         PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
     },
     refusal::Refusal,
@@ -55,6 +55,7 @@ impl VmSpec {
             );
             return Err(invalid("disks", why));
         }
+        self.check_data_disk_count()?;
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().take(index).any(|other| other.volume == disk.volume) {
                 return Err(invalid("disks", format!("{} is listed twice; give it once", disk.volume)));
@@ -77,6 +78,17 @@ impl VmSpec {
             return Err(invalid("hotplug", "each disk and each NIC needs its own port".into()));
         }
         Ok(())
+    }
+
+    pub(crate) fn check_data_disk_count(&self) -> Result<(), Refusal> {
+        let why = match self.data_disks().count() {
+            count if count > DATA_DISKS_MAX => format!("{count} of them; a VM has at most {DATA_DISKS_MAX}"),
+            count if count > DISKS_PER_PORT_GROUP && self.ports.is_none() => {
+                format!("{count} of them; more than {DISKS_PER_PORT_GROUP} need a pc-q35 machine with hotplug enabled")
+            }
+            _ => return Ok(()),
+        };
+        Err(invalid("disks", why))
     }
 
     /// True if its machine type supports hotplug ports.

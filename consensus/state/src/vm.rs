@@ -42,7 +42,7 @@ pub struct VmSpec {
     pub cpu: String,
     /// Start the VM again if its node's daemon exited while it ran.
     pub autostart: bool,
-    /// Its volumes, at most 8, in the order in which the guest sees them. Some may be ISOs, or hold firmware variables
+    /// Its volumes, in the order in which the guest sees them. Some may be ISOs, or hold firmware variables
     /// or TPM state; the guest does not see those as disks.
     pub disks: Vec<AttachedDisk>,
     /// It has a channel for QEMU's guest agent. VMs created before there were such channels have none, since adding one

@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::QUEUED_ATTACH_CHECK_SINCE,
+    feature_level::{LARGE_GUESTS_SINCE, QUEUED_ATTACH_CHECK_SINCE},
     id::{Generation, VmId, VolumeId},
-    limits::DISKS_MAX,
+    limits::DISKS_MAX_LEVEL_6,
     operation::{Operation, OperationKind},
-    vm::{AttachedDisk, DesiredVmState, HotpluggableDevice, Vm, VmOwnershipPhase},
+    vm::{AttachedDisk, DesiredVmState, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
     volume::Volume,
 };
 
@@ -22,23 +22,33 @@ impl LogEntryApplier<'_> {
         let vm = self.stopped_vm(vm_id)?;
         self.check_attachable_to(vm_id, volume)?;
         self.check_serial_free(&vm.spec, volume, &volume.serial())?;
-        if vm.spec.disks.len() >= DISKS_MAX {
-            return Err(Refusal::wrong_phase(vm, format!("it already has the maximum of {DISKS_MAX} volumes")));
-        }
-        let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
-
-        let spec = &mut self.vm_mut(vm_id)?.spec;
-        spec.disks.insert(if boot { 0 } else { spec.disks.len() }, AttachedDisk::data(id));
-        if let Some(ports) = spec.ports.as_mut().filter(|_| boot) {
+        let mut with = vm.spec.clone();
+        with.disks.insert(if boot { 0 } else { with.disks.len() }, AttachedDisk::data(id));
+        if let Some(ports) = with.ports.as_mut().filter(|_| boot) {
             // The guest sees it first.
             ports.disks.clear();
         }
-        *spec = spec.clone().assign_ports();
+        if let Err(too_many) = self.check_volume_count(&with).and_then(|()| with.check_data_disk_count()) {
+            return Err(Refusal::wrong_phase(vm, format!("it has no room for another volume ({too_many})")));
+        }
+        let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
+
+        self.vm_mut(vm_id)?.spec = with.assign_ports();
         let volume = self.volume_mut(id)?;
         volume.user = Some(vm_id);
         let generation = volume.bump_generation();
         self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Owned(generation))
+    }
+
+    /// Nodes of an older version would refuse more volumes than they know.
+    pub(super) fn check_volume_count(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        let count = spec.disks.len();
+        if count > DISKS_MAX_LEVEL_6 && self.state.level < LARGE_GUESTS_SINCE {
+            let why = format!("{count} of them; until all nodes are upgraded, a VM has at most {DISKS_MAX_LEVEL_6} volumes");
+            return Err(Refusal::invalid("disks", why));
+        }
+        Ok(())
     }
 
     pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> ApplyResult {

@@ -45,6 +45,12 @@ impl LogEntryApplier<'_> {
         }
         let with = with_device(&vm.spec, device);
         with.validate()?;
+        self.check_volume_count(&with)?;
+        if vm.phase.owner().is_some() && with.disk_slot_count() != vm.spec.disk_slot_count() {
+            let ports = vm.spec.disk_slot_count();
+            let reason = format!("all of its {ports} disk ports are in use; attach the volume while {name} is stopped, which adds more ports");
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
         if let Some(secondary) = vm.owner_and_secondary().1
             && let Some(volume) = self.state.unsynced_volume_on(&with, secondary.node)
         {

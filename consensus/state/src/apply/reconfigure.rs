@@ -28,6 +28,7 @@ impl LogEntryApplier<'_> {
         let now = vm.spec.with_change(immediate);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         next.validate()?;
+        self.check_volume_count(&next)?;
         let protection = change.protection.filter(|protection| *protection != vm.protection);
         if let Some(protection) = protection {
             self.state.check_protection(&next, protection)?;

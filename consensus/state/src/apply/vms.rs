@@ -14,6 +14,7 @@ use crate::{
 impl LogEntryApplier<'_> {
     pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredVmState) -> ApplyResult {
         spec.validate()?;
+        self.check_volume_count(spec)?;
         let home_name = self.host(home)?.name.clone();
         self.check_unique(spec, None)?;
         self.check_serials_unique(spec)?;

@@ -362,6 +362,7 @@ impl QemuMachineFactory {
             memory: memory.fd().try_clone_to_owned().map_err(error_context("its memory"))?,
             boot,
             ports: spec.ports.is_some(),
+            disk_ports: spec.disk_slot_count(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             watchdog: !spec.watchdog.is_none(),
             virtio: VirtioOptions { without_ioeventfd: self.without_ioeventfd, ..self.virtio_options().await },

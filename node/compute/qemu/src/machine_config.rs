@@ -123,6 +123,8 @@ pub struct MachineConfig {
     pub boot: BootSource,
     /// The machine has root ports for hotplugging NICs and disks. Must match across a migration.
     pub ports: bool,
+    /// The number of those for disks: 8, 16 or 24. Must match across a migration.
+    pub disk_ports: usize,
     /// The UUID that the guest reads from the firmware tables at each boot. Must match across a migration, or it
     /// changes at the next reboot. `None` means all zeros.
     pub uuid: Option<String>,
@@ -247,9 +249,10 @@ impl MachineConfig {
             }
         }
         let drives = if self.screen { CDROM_DRIVES.into() } else { 0 };
+        let disk_slots = if self.ports { self.disk_ports.min(DISKS_MAX) } else { pci_devices::FUNCTIONS };
         let slots = [
             (NICS_MAX, self.nics.iter().map(|nic| nic.slot).collect::<Vec<_>>()),
-            (DISKS_MAX, self.disks.iter().map(|disk| disk.slot).collect()),
+            (disk_slots, self.disks.iter().map(|disk| disk.slot).collect()),
             (drives, self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect()),
         ];
         for (max, slots) in slots {
@@ -337,7 +340,7 @@ impl MachineConfig {
             self.add_screen(&mut line, matches!(boot, BootFiles::Disk));
         }
         if self.ports {
-            for port in pci_devices::root_ports() {
+            for port in pci_devices::root_ports(self.disk_ports) {
                 line.with("-device", port.to_cli_arg());
             }
         }
@@ -447,6 +450,7 @@ mod tests {
             memory,
             boot: BootSource::Kernel { kernel: "/dev/null".into(), initrd: None, append: "a b,c".to_owned() },
             ports: false,
+            disk_ports: 8,
             uuid: None,
             watchdog: false,
             screen: false,
@@ -565,7 +569,7 @@ mod tests {
         let mut launch = launch(Fresh);
         (launch.ports, launch.disks[0].slot) = (true, 5);
         let line = line(&launch).join(" ");
-        assert_eq!(line.matches("-device pcie-root-port,").count(), DISKS_MAX + NICS_MAX);
+        assert_eq!(line.matches("-device pcie-root-port,").count(), 8 + NICS_MAX);
         for part in [
             "pcie-root-port,id=disk-port0,bus=pcie.0,addr=0x18.0,chassis=1,io-reserve=0,multifunction=on",
             "pcie-root-port,id=nic-port7,bus=pcie.0,addr=0x19.7,chassis=16,io-reserve=0",
@@ -574,6 +578,18 @@ mod tests {
         ] {
             assert!(line.contains(part), "`{part}` is missing in `{line}`");
         }
+    }
+
+    #[test]
+    fn more_disk_ports_follow_the_others() {
+        let mut launch = MachineConfig { ports: true, ..launch(Fresh) };
+        launch.disks[0].slot = 23;
+        assert!(launch.check().is_err());
+        launch.disk_ports = 24;
+        assert_eq!(launch.check(), Ok(()));
+        let line = line(&launch).join(" ");
+        assert!(line.contains("id=nic-port7,bus=pcie.0,addr=0x19.7,chassis=16,"), "{line}");
+        assert!(line.contains("id=disk-port23,bus=pcie.0,addr=0x1b.7,chassis=32,"), "{line}");
     }
 
     #[test]

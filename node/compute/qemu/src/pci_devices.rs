@@ -11,8 +11,8 @@ use crate::video_memory::VIDEO_BYTES;
 
 /// Maximum number of NICs per machine.
 pub const NICS_MAX: usize = 8;
-/// Maximum number of disks per machine.
-pub const DISKS_MAX: usize = 8;
+/// Maximum number of disks per machine. Without root ports it is [`FUNCTIONS`].
+pub const DISKS_MAX: usize = 24;
 
 /// Number of CD-ROM drives in a machine with a screen.
 pub const CDROM_DRIVES: u8 = 2;
@@ -29,12 +29,13 @@ const CHANNELS_SLOT: usize = 0x6;
 const FIRST_NIC_SLOT: usize = 0x8;
 /// PCI slot of the first disk.
 const FIRST_DISK_SLOT: usize = FIRST_NIC_SLOT + NICS_MAX;
-/// PCI slots of the root ports: eight for disks, then eight for NICs. Higher slots belong to the chipset.
-const PORT_SLOTS: [(&str, usize); 2] =
-    [("disk", FIRST_DISK_SLOT + DISKS_MAX), ("nic", FIRST_DISK_SLOT + DISKS_MAX + 1)];
+/// PCI slot of the first root ports. Higher slots belong to the chipset.
+const FIRST_PORT_SLOT: usize = FIRST_DISK_SLOT + FUNCTIONS;
+/// The kind and number of the first port in each of those slots.
+const PORT_SLOTS: [(&str, usize); 4] = [("disk", 0), ("nic", 0), ("disk", FUNCTIONS), ("disk", 2 * FUNCTIONS)];
 /// A PCI slot has this many functions.
-const FUNCTIONS: usize = 8;
-const _: () = assert!(NICS_MAX <= FUNCTIONS && DISKS_MAX <= FUNCTIONS);
+pub(crate) const FUNCTIONS: usize = 8;
+const _: () = assert!(NICS_MAX <= FUNCTIONS && DISKS_MAX <= 3 * FUNCTIONS);
 
 /// A NIC's MAC address and TAP. If the TAP has offload headers, the NIC offers checksum and segmentation offload, and
 /// its state loads only into a NIC that does too.
@@ -173,11 +174,13 @@ pub(crate) fn cdrom_node(drive: u8) -> String {
     format!("disc{drive}")
 }
 
-/// The PCI Express root ports for hotplug.
-pub(crate) fn root_ports() -> Vec<QemuDevice> {
-    let port = |(chassis, (what, slot, function)): (usize, (&str, usize, usize))| {
+/// The PCI Express root ports for hotplug: for all NICs, and for this many disks.
+pub(crate) fn root_ports(disks: usize) -> Vec<QemuDevice> {
+    let port = |chassis: usize| {
+        let (slot, function) = (FIRST_PORT_SLOT + chassis / FUNCTIONS, chassis % FUNCTIONS);
+        let (what, first) = PORT_SLOTS[chassis / FUNCTIONS];
         let mut properties = vec![
-            ("id", json!(format!("{what}-port{function}"))),
+            ("id", json!(format!("{what}-port{}", first + function))),
             ("bus", json!("pcie.0")),
             ("addr", json!(format!("{slot:#x}.{function}"))),
             ("chassis", json!(chassis + 1)),
@@ -189,8 +192,7 @@ pub(crate) fn root_ports() -> Vec<QemuDevice> {
         }
         QemuDevice::new("pcie-root-port", properties)
     };
-    let all = PORT_SLOTS.into_iter().flat_map(|(what, slot)| (0..FUNCTIONS).map(move |at| (what, slot, at)));
-    all.enumerate().map(port).collect()
+    (0..FUNCTIONS + disks.clamp(FUNCTIONS, DISKS_MAX)).map(port).collect()
 }
 
 pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDevice {

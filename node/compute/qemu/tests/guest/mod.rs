@@ -92,6 +92,7 @@ impl QemuFixture {
             memory: memory.fd().try_clone_to_owned().unwrap(),
             boot: format.boot(self.directory.path()),
             ports: false,
+            disk_ports: 8,
             uuid: None,
             watchdog: false,
             screen: false,
