@@ -60,6 +60,7 @@ pub mod validation;
 pub mod vlan;
 pub mod vm;
 pub mod vm_generation_id;
+pub mod vm_limits;
 pub mod volume;
 
 #[cfg(test)]

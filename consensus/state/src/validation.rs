@@ -32,6 +32,7 @@ impl VmSpec {
         if !VCPUS.contains(&self.vcpus) {
             return Err(invalid("vcpus", format!("{}; give {} to {}", self.vcpus, VCPUS.start(), VCPUS.end())));
         }
+        self.limits.validate()?;
         self.check_boot()?;
         if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
             return Err(invalid("append", format!("give one line of at most {APPEND_MAX} bytes")));

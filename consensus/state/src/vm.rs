@@ -15,9 +15,10 @@ use crate::{
     unprotected_time::UnprotectedTime,
     vlan::VlanTrunk,
     vm_generation_id::VmGenerationId,
+    vm_limits::VmLimits,
 };
 
-/// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority` and hotplugged
+/// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority`, `limits` and hotplugged
 /// devices change; other changes wait in [`Vm::next`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
@@ -78,6 +79,9 @@ pub struct VmSpec {
     /// It has a device that shows the guest its [`Vm::generation_id`].
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub vmgenid: bool,
+    /// Limits on its resources.
+    #[serde(default, skip_serializing_if = "VmLimits::is_empty")]
+    pub limits: VmLimits,
 }
 
 /// The action when a guest's watchdog expires.
@@ -194,6 +198,9 @@ pub struct VmSpecChange {
     /// As [`VmSpec::vmgenid`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vmgenid: Option<bool>,
+    /// Changes to [`VmSpec::limits`]. They take effect immediately.
+    #[serde(skip_serializing_if = "VmLimits::is_empty")]
+    pub limits: VmLimits,
     /// New affinity rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Box<AffinityRules>>,
@@ -296,6 +303,7 @@ impl VmSpec {
             windows,
             rng,
             vmgenid,
+            limits,
             placement: _,
             protection: _,
             expect: _,
@@ -327,6 +335,7 @@ impl VmSpec {
             windows: windows.unwrap_or(self.windows),
             rng: rng.unwrap_or(self.rng),
             vmgenid: vmgenid.unwrap_or(self.vmgenid),
+            limits: self.limits.with_change(limits),
         };
         with.assign_ports()
     }

@@ -35,6 +35,12 @@ pub struct FrameCounters {
     /// Frames from the bridge that the kernel dropped because the guest did not read, and both wire and TAP were full.
     /// This is the kernel's own counter.
     pub dropped_in_full: u64,
+    /// Guest frames dropped because of the VM's bandwidth limit.
+    #[serde(default)]
+    pub limited_out: u64,
+    /// The same for frames from the bridge.
+    #[serde(default)]
+    pub limited_in: u64,
     /// Announcements written to the TAP.
     pub announced: u64,
 }
@@ -49,7 +55,7 @@ impl FrameCounters {
     /// All frames of the guest, whether or not they left.
     #[must_use]
     pub const fn total_out(&self) -> u64 {
-        self.frames_out + self.refused() + self.malformed_out + self.oversize_out + self.lost_out
+        self.frames_out + self.refused() + self.malformed_out + self.oversize_out + self.lost_out + self.limited_out
     }
 
     pub(crate) const fn count_refusal(&mut self, reason: FrameGateRefusal) {
@@ -78,6 +84,8 @@ impl std::ops::AddAssign for FrameCounters {
             bytes_in: self.bytes_in + other.bytes_in,
             dropped_in_closed: self.dropped_in_closed + other.dropped_in_closed,
             dropped_in_full: self.dropped_in_full + other.dropped_in_full,
+            limited_out: self.limited_out + other.limited_out,
+            limited_in: self.limited_in + other.limited_in,
             announced: self.announced + other.announced,
         };
     }

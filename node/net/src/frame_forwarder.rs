@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use tokio::time::Instant;
 
 use crate::{
+    bandwidth_limit::NicBandwidthLimit,
     frame_counters::FrameCounters,
     gate::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate},
     lockstep_output_hold::OutputHoldBuffer,
@@ -42,6 +43,7 @@ pub(crate) struct FrameForwarder {
     pub(crate) tap_is_gone: bool,
     pub(crate) gate: NicGenerationGate,
     pub(crate) counters: FrameCounters,
+    pub(crate) limit: NicBandwidthLimit,
     stamp: Generation,
     /// The last frame from the bridge.
     inbound: Box<[u8]>,
@@ -71,6 +73,7 @@ impl FrameForwarder {
             tap_is_gone: false,
             gate: NicGenerationGate::closed(),
             counters: FrameCounters::default(),
+            limit: NicBandwidthLimit::default(),
             stamp,
             inbound: vec![0; OFFLOAD_BYTES + FRAME_BYTES_MAX].into_boxed_slice(),
             pending: None,
@@ -261,6 +264,9 @@ impl FrameForwarder {
         if let FrameGateVerdict::Refuse(reason) = self.gate.check(self.stamp) {
             return self.counters.count_refusal(reason);
         }
+        if !self.limit.outbound.admit(ethernet(frame).len()) {
+            return self.counters.limited_out += 1;
+        }
         match &mut self.hold {
             Some(hold) => self.counters.lost_out += u64::from(!hold.push(frame)),
             None => self.tap_is_gone |= send_to_bridge(&self.tap, &mut self.counters, frame, None),
@@ -276,6 +282,10 @@ impl FrameForwarder {
             if !is_owner {
                 // Read and drop it: left in the TAP, it would reach the guest much too late.
                 self.counters.dropped_in_closed += 1;
+                continue;
+            }
+            if pending.is_none() && !self.limit.inbound.admit(bytes.saturating_sub(OFFLOAD_BYTES)) {
+                self.counters.limited_in += 1;
                 continue;
             }
             match self.wire.try_send(&self.inbound[..bytes]) {

@@ -18,6 +18,7 @@
 //!
 //! This package must never depend on the log or on QEMU: it is given generations and a [`NicPortQemuEndpoint`].
 
+mod bandwidth_limit;
 mod bridge_mtu;
 mod fence;
 mod firewall_check;
@@ -40,6 +41,7 @@ mod tap_monitor;
 mod uplink_check;
 mod vlans;
 
+pub use bandwidth_limit::NicBandwidthLimit;
 pub use bridge_mtu::{BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges};
 pub use fence::{KernelNicFence, NicFenceAttachError, RESPONSE_MAX_AGE, SendPermitExpired};
 pub use firewall_check::firewall_blocks;

@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 
 use crate::{
+    bandwidth_limit::NicBandwidthLimit,
     fence::{KernelNicFence, SendPermitExpired},
     frame_counters::FrameCounters,
     frame_forwarder::FrameForwarder,
@@ -354,6 +355,11 @@ impl NicPortHandle {
     /// Releases all frames and stops holding, unless they are now held for a later secondary than the `number`th.
     pub async fn stop_holding(&self, number: u64) {
         drop(self.request(move |pump| pump.stop_holding(number)).await);
+    }
+
+    /// Subjects its frames to this limit. A stopped port has no frames.
+    pub async fn share_limit(&self, limit: NicBandwidthLimit) {
+        drop(self.request(move |pump| pump.limit = limit).await);
     }
 
     /// Size of all that is held, in bytes.

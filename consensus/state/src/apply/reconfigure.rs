@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart` and `priority` change now,
+    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart`, `priority` and `limits` change now,
     /// and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
@@ -24,7 +24,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
         let (name, autostart, priority) = (change.name.clone(), change.autostart, change.priority);
-        let immediate = VmSpecChange { name, autostart, priority, ..VmSpecChange::default() };
+        let immediate = VmSpecChange { name, autostart, priority, limits: change.limits, ..VmSpecChange::default() };
         let now = vm.spec.with_change(immediate);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         next.validate()?;
@@ -184,6 +184,7 @@ fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("tpm", old.tpm() != new.tpm()),
         ("secure-boot", old.secure_boot != new.secure_boot),
         ("windows", old.windows != new.windows),
+        ("limits", old.limits != new.limits),
         ("rng", old.rng != new.rng),
         ("vmgenid", old.vmgenid != new.vmgenid),
     ];

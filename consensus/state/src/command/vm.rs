@@ -373,7 +373,7 @@ impl VmCommand {
                 REVISIONS_SINCE
             }
             Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEVEL_6) => LARGE_GUESTS_SINCE,
-            Self::ChangeVm { change, .. } if change.rng == Some(true) || change.vmgenid == Some(true) => LARGE_GUESTS_SINCE,
+            Self::ChangeVm { change, .. } if change.rng == Some(true) || change.vmgenid == Some(true) || !change.limits.is_empty() => LARGE_GUESTS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

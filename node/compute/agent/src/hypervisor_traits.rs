@@ -13,6 +13,7 @@ use pollux_state::{
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
     vm_generation_id::VmGenerationId,
+    vm_limits::VmLimits,
 };
 use pollux_vm::VmEffectTicket;
 use pollux_volume::{DriveStats, Volume, VolumeHandle, VolumeHandover};
@@ -271,6 +272,9 @@ pub trait Guest: ReplicableGuest {
     async fn measure_pause(&self) -> GuestResult<Duration> {
         Err(ReplicatedGuestError::new("this guest cannot be protected"))
     }
+
+    /// Changes the limits on its resources.
+    fn set_limits(&self, _limits: VmLimits) {}
 
     /// Kills its process, to simulate a failure. The machine reports its end as usual.
     fn kill(&self) {}

@@ -249,6 +249,7 @@ impl QemuMachineFactory {
         let over = guest.stopped.clone();
         self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().monitor_agent()));
         self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().maintain_huge_pages()));
+        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().enforce_limits()));
         self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().forward_events(request.events)));
         Ok(guest)
     }

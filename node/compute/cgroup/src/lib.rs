@@ -6,15 +6,15 @@
 //! [`VmCgroupTree`] belongs to a daemon, [`VmCgroup`] to a machine. Creating a group kills the processes that an earlier
 //! run left in it and waits until it is empty (safety rule 18); destroying it does the same and removes it. The caller
 //! names the node's own group. Two daemons on one host must not share that name, because each kills the processes it
-//! finds there. A [`MemoryHolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuBoost`]
-//! gives a machine CPU priority.
+//! finds there. A [`MemoryHolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuWeight`]
+//! sets a machine's share of the CPUs.
 //!
 //! Limits need the `memory` and `pids` controllers in this hierarchy. If the host has them in another (the hybrid
 //! layout), the groups have no limits, and [`VmCgroupTree::limits_error`] gives the reason.
 //!
 //! This package must never depend on what runs in the groups, such as QEMU: the lab also uses it, just to clear them.
 
-mod cpu_boost;
+mod cpu_weight;
 mod memory_holder;
 
 use std::{
@@ -31,7 +31,7 @@ use rustix::{
     time::Timespec,
 };
 
-pub use cpu_boost::CpuBoost;
+pub use cpu_weight::CpuWeight;
 pub use memory_holder::{MemoryHolderCommand, RetainedMemoryHolder};
 
 /// The controllers that limits need.

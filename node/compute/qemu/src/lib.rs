@@ -19,6 +19,7 @@ mod console;
 mod device_checkpoint;
 mod device_state;
 mod device_state_layout;
+mod disk_throttle;
 mod fd_passing;
 mod firmware_descriptors;
 mod fork_exec;

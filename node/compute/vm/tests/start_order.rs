@@ -68,6 +68,7 @@ impl SingleNodeClusterLog {
             windows: false,
             rng: false,
             vmgenid: false,
+            limits: Default::default(),
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });

@@ -47,6 +47,7 @@ mod update_requests;
 mod vm;
 mod vm_definition;
 pub mod vm_file;
+mod vm_limits;
 mod vm_spec;
 mod volume;
 
@@ -108,6 +109,7 @@ pub use vm::{
     VmSerialConsoleLog, VmView,
 };
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
+pub use vm_limits::VmLimits;
 pub use vm_spec::{
     CreateNic, CreateVm, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, SetVm,
     VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,

@@ -1,4 +1,4 @@
-//! Parses human-readable sizes.
+//! Parses human-readable sizes and rates.
 
 /// A text that is not a valid amount of bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -12,6 +12,8 @@ pub enum ByteSizeParseError {
     TooLarge(String),
     #[error("{0} is not a whole number of MiB")]
     FractionalMib(String),
+    #[error("give a rate with its unit, such as 100MB or 1Gbit (per second)")]
+    InvalidRate,
 }
 
 /// Parses a size: `512M`, `10g`, `1.5TiB`, `10GB`, `1,5 G`. Units are powers of 1024, and required, since a bare number
@@ -59,6 +61,27 @@ pub fn memory_mib(text: &str) -> Result<u64, ByteSizeParseError> {
     let bytes =
         size(text).map_err(|why| if matches!(why, ByteSizeParseError::TooLarge(_)) { why } else { invalid() })?;
     if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(ByteSizeParseError::FractionalMib(text.to_owned())) }
+}
+
+/// `100MB`, `1GiB`, `800Mbit` or `10Gbit`, each optionally with `/s`: bytes per second.
+///
+/// # Errors
+/// The text is not a rate, or has no unit.
+pub fn rate(text: &str) -> Result<u64, ByteSizeParseError> {
+    let help = || ByteSizeParseError::InvalidRate;
+    let text = text.replace(',', ".");
+    let plain = text.trim().trim_end_matches("/s").trim_end_matches("ps").trim();
+    if plain.chars().all(|letter| letter.is_ascii_digit() || letter == '.') {
+        return Err(help());
+    }
+    // A bit count has the same prefixes as a byte size.
+    let (size, units_per_byte) = match plain.strip_suffix("bit") {
+        Some(bits) if bits.ends_with(|letter: char| letter.is_ascii_alphabetic()) => (format!("{bits}B"), 8),
+        Some(bits) => (bits.to_owned(), 8),
+        None => (plain.to_owned(), 1),
+    };
+    let rate = size.parse::<bytesize::ByteSize>().map_err(|_| help())?.as_u64() / units_per_byte;
+    if rate == 0 { Err(help()) } else { Ok(rate) }
 }
 
 #[cfg(test)]

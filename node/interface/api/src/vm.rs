@@ -165,6 +165,9 @@ pub struct VmView {
     /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next start.
     #[serde(default)]
     pub uuid: Option<String>,
+    /// Limits on its resources.
+    #[serde(default)]
+    pub limits: crate::VmLimits,
     /// True if it has a virtio random number generator.
     #[serde(default)]
     pub rng: bool,

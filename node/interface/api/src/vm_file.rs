@@ -9,8 +9,8 @@ use serde::{
 use toml::de::{DeTable, DeValue};
 
 use crate::{
-    CreateNic, CreateVm, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmPlacementPriority,
-    size::memory_mib, vm_spec::is_default,
+    CreateNic, CreateVm, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmLimits, VmPlacementPriority,
+    size::{ByteSizeParseError, memory_mib, rate}, vm_spec::is_default,
 };
 
 /// Largest file read, in bytes.
@@ -87,6 +87,25 @@ pub struct VmSpecFile {
     /// Affinity rules.
     #[serde(default, skip_serializing_if = "is_default")]
     pub place: VmSpecFileAffinity,
+    /// Limits on its resources.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limits: VmSpecFileLimits,
+}
+
+/// Limits on the resources of a VM, named like the flags.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
+pub struct VmSpecFileLimits {
+    /// Disk requests per second.
+    pub iops: Option<u64>,
+    /// Disk bandwidth: bytes per second, or text with a unit.
+    #[serde(deserialize_with = "bandwidth")]
+    pub disk_bandwidth: Option<u64>,
+    /// Network bandwidth, written the same way.
+    #[serde(deserialize_with = "bandwidth")]
+    pub net_bandwidth: Option<u64>,
+    /// Share of a busy host's CPUs.
+    pub cpu_weight: Option<u64>,
 }
 
 /// Affinity rules of a VM. An empty rule allows any node.
@@ -139,6 +158,12 @@ impl From<VmSpecFile> for CreateVm {
             protection: file.protect.unwrap_or_default(),
             node: file.node,
             placement: SetVmAffinity { nodes, labels, apart_from, together_with },
+            limits: VmLimits {
+                iops: file.limits.iops,
+                disk_bytes_per_s: file.limits.disk_bandwidth,
+                net_bytes_per_s: file.limits.net_bandwidth,
+                cpu_weight: file.limits.cpu_weight,
+            },
         }
     }
 }
@@ -180,6 +205,12 @@ impl From<CreateVm> for VmSpecFile {
             protect: unless_default(vm.protection),
             node: vm.node,
             place: VmSpecFileAffinity { nodes, labels, apart_from, together_with },
+            limits: VmSpecFileLimits {
+                iops: vm.limits.iops,
+                disk_bandwidth: vm.limits.disk_bytes_per_s,
+                net_bandwidth: vm.limits.net_bytes_per_s,
+                cpu_weight: vm.limits.cpu_weight,
+            },
         }
     }
 }
@@ -219,29 +250,34 @@ impl VmSpecFile {
 }
 
 fn memory<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {
-    struct Memory;
+    input.deserialize_any(NumberOrText("an amount of memory such as 512 (MiB) or \"2G\"", memory_mib)).map(Some)
+}
 
-    impl Visitor<'_> for Memory {
-        type Value = u64;
+fn bandwidth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {
+    input.deserialize_any(NumberOrText("a rate such as \"100MB\" or \"1Gbit\", or bytes per second", rate)).map(Some)
+}
 
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("an amount of memory such as 512 (MiB) or \"2G\"")
-        }
+/// Reads a number, or text with a unit. It has a description of the value, and the parser for the text.
+struct NumberOrText(&'static str, fn(&str) -> Result<u64, ByteSizeParseError>);
 
-        fn visit_i64<E: de::Error>(self, value: i64) -> Result<u64, E> {
-            u64::try_from(value).map_err(|_| E::invalid_value(de::Unexpected::Signed(value), &self))
-        }
+impl Visitor<'_> for NumberOrText {
+    type Value = u64;
 
-        fn visit_u64<E: de::Error>(self, value: u64) -> Result<u64, E> {
-            Ok(value)
-        }
-
-        fn visit_str<E: de::Error>(self, value: &str) -> Result<u64, E> {
-            memory_mib(value).map_err(E::custom)
-        }
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
     }
 
-    input.deserialize_any(Memory).map(Some)
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<u64, E> {
+        u64::try_from(value).map_err(|_| E::invalid_value(de::Unexpected::Signed(value), &self))
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<u64, E> {
+        Ok(value)
+    }
+
+    fn visit_str<E: de::Error>(self, value: &str) -> Result<u64, E> {
+        self.1(value).map_err(E::custom)
+    }
 }
 
 #[cfg(test)]
@@ -269,6 +305,9 @@ mod tests {
             bridge = "br1"
             mac = "52:54:00:00:00:01"
             mtu = 9000
+            [limits]
+            iops = 500
+            net-bandwidth = "800Mbit"
             "#,
         )
         .unwrap();
@@ -280,6 +319,7 @@ mod tests {
         );
         assert_eq!(file.initrd.as_deref(), Some("web.cpio.gz"), "a path stays as it is written");
         assert_eq!(file.volumes, ["root", "data"]);
+        assert_eq!((file.limits.iops, file.limits.net_bandwidth), (Some(500), Some(100_000_000)));
         assert_eq!(file.nic.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [None, Some(9000)]);
 
         let (spec, empty) = (CreateVm::from(file), CreateVm::from(VmSpecFile::default()));

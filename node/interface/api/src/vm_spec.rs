@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Protection, SetVmAffinity};
+use crate::{Protection, SetVmAffinity, VmLimits};
 
 /// Default guest memory in MiB.
 pub const MEMORY_MIB_DEFAULT: u64 = 256;
@@ -164,11 +164,14 @@ pub struct CreateVm {
     /// Affinity rules.
     #[serde(default, skip_serializing_if = "is_default")]
     pub placement: SetVmAffinity,
+    /// Limits on its resources.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limits: VmLimits,
 }
 
 /// Change a VM. Omitted fields stay unchanged; an empty string clears the value.
 ///
-/// `name`, `autostart` and `priority` apply immediately. Volumes, firmware, Secure Boot and TPM can only change while
+/// `name`, `autostart`, `priority` and `limits` apply immediately. Volumes, firmware, Secure Boot and TPM can only change while
 /// the VM is stopped. All other fields apply at its next start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -251,6 +254,9 @@ pub struct SetVm {
     /// Protection mode; takes effect immediately. Changing it resets the lockstep limits to their defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,
+    /// Changes to the limits on its resources.
+    #[serde(skip_serializing_if = "is_default")]
+    pub limits: VmLimits,
 }
 
 impl CreateVm {
@@ -287,6 +293,7 @@ impl CreateVm {
             autostart: changes.autostart.unwrap_or(self.autostart),
             protection: changes.protection.unwrap_or(self.protection),
             placement: changes.placement.unwrap_or(self.placement),
+            limits: self.limits.with_changes(changes.limits),
             discs: self.discs,
             start: self.start,
             node: self.node,
@@ -325,6 +332,7 @@ impl CreateVm {
             autostart: changed(&self.autostart, &new.autostart),
             protection: changed(&self.protection, &new.protection),
             placement: changed(&self.placement, &new.placement),
+            limits: self.limits.changes_to(new.limits),
             mtu: None,
         }
     }

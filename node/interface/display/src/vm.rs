@@ -186,6 +186,18 @@ pub fn pending_changes(next: &SetVm) -> String {
     all.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
+/// The limits on a VM's resources; empty if it has none.
+#[must_use]
+pub fn describe_limits(limits: &pollux_api::VmLimits) -> String {
+    let all = [
+        limits.iops.map(|iops| format!("{iops} IOPS")),
+        limits.disk_bytes_per_s.map(|rate| format!("disks {}/s", bytes(rate))),
+        limits.net_bytes_per_s.map(|rate| format!("network {} Mbit/s", rate as f64 / 125_000.0)),
+        limits.cpu_weight.map(|weight| format!("CPU weight {weight}")),
+    ];
+    all.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
 /// A NIC's address, bridge, VLANs and MTU.
 #[must_use]
 pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {

@@ -7,7 +7,7 @@ use pollux_api::{
 };
 use pollux_display::{
     units::{bytes, mib},
-    vm::{describe_nic, lockstep_overhead, pending_changes, protection, status_reason, time_in_state, unprotected},
+    vm::{describe_nic, describe_limits, lockstep_overhead, pending_changes, protection, status_reason, time_in_state, unprotected},
 };
 
 use crate::{
@@ -82,6 +82,7 @@ fn about(vm: &VmView, now: u64) -> Markup {
     property_list([
         ("vCPUs", vm.vcpus.to_string()),
         ("Memory", mib(vm.memory_mib)),
+        ("Limits", describe_limits(&vm.limits)),
         ("Next start", vm.next.as_ref().map(|next| format!("with {}", pending_changes(next))).unwrap_or_default()),
         ("Boot", boots.to_owned()),
         ("TPM", vm.tpm.as_ref().map(|volume| format!("2.0, with its keys in volume {volume}")).unwrap_or_default()),

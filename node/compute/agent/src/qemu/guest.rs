@@ -4,6 +4,7 @@ mod dirty_traces;
 mod events;
 mod hotplug;
 mod huge_pages;
+mod limits;
 mod replication;
 mod safe_save_point;
 
@@ -20,7 +21,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nix::{time::ClockId, unistd::Pid};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
-use pollux_cgroup::{CpuBoost, VmCgroup};
+use pollux_cgroup::VmCgroup;
 use pollux_memory::GuestMemory;
 use pollux_net::NicPortHandle;
 use pollux_qemu::{GuestAgent, QemuMachine, QemuMachineStatus, QmpError, VcpuStats, VncConnection};
@@ -31,6 +32,7 @@ use pollux_replication::{
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
+    vm_limits::VmLimits,
 };
 use pollux_vm::VmEffectTicket;
 use pollux_wire::OUTPUT_COMMIT_EVENTS;
@@ -67,8 +69,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time until the console of an ended QEMU has been read to its end, in milliseconds. Otherwise the guest
 /// counts as having written to it.
 const CONSOLE_END_MS: u64 = 2_000;
-/// How long a guest keeps its CPU boost after resuming in another machine: enough to serve waiting clients.
-const BOOST_DURATION: Duration = Duration::from_millis(500);
 
 /// A guest in QEMU.
 pub(super) struct QemuGuest {
@@ -80,9 +80,7 @@ pub(super) struct QemuGuest {
     machine: QemuMachine,
     memory: Arc<GuestMemory>,
     cgroup: Option<Arc<VmCgroup>>,
-    /// CPU priority for a machine that is to resume a guest, until it has: its clients are waiting, unlike those of
-    /// other guests.
-    boost: SyncMutex<Option<CpuBoost>>,
+    limits: watch::Sender<limits::WantedLimits>,
     pub(super) nics: GuestNics,
     drives: GuestDrives,
     tracker: Arc<Mutex<SharedDirtyTracker>>,
@@ -140,10 +138,6 @@ impl QemuGuest {
         let video = machine.video().filter(|_| !is_standby);
         let video = video.map(|video| VideoMemoryCopy::new(video.clone(), memory.clone()));
         let tracked = SharedDirtyTracker::new(machine.take_tracking(), video);
-        let boost = is_standby.then(|| CpuBoost::apply(cgroup.as_deref(), machine.child().pid()));
-        if let Some(Err(error)) = &boost {
-            tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority");
-        }
         let run = GuestPauseResumeState::default();
         let agent = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
         Arc::new(Self {
@@ -156,7 +150,7 @@ impl QemuGuest {
             machine,
             memory,
             cgroup,
-            boost: SyncMutex::new(boost.and_then(Result::ok)),
+            limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits, is_boosted: is_standby }),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run,
@@ -252,15 +246,6 @@ impl QemuGuest {
             return GuestResumeError::Ended(why);
         }
         GuestResumeError::Unknown(why)
-    }
-
-    /// Ends the CPU boost shortly after the guest has resumed.
-    fn schedule_boost_end(&self) {
-        let Some(boost) = self.boost.lock().take() else { return };
-        self.factory.tasks.spawn(self.stopped.clone().run_until_cancelled_owned(async move {
-            tokio::time::sleep(BOOST_DURATION).await;
-            drop(boost);
-        }));
     }
 
     /// The guest was not resumed, and will not send anything.
@@ -489,6 +474,10 @@ impl Guest for QemuGuest {
         Ok(halted)
     }
 
+    fn set_limits(&self, limits: VmLimits) {
+        self.limits.send_if_modified(|wanted| std::mem::replace(&mut wanted.limits, limits) != limits);
+    }
+
     fn kill(&self) {
         self.machine.kill();
     }
@@ -526,7 +515,10 @@ impl Guest for QemuGuest {
         spec: &VmSpec,
         device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        self.hotplug(generation, spec, device).await
+        let plugged = self.hotplug(generation, spec, device).await;
+        // The limits apply to the new device, too.
+        self.limits.send_modify(|_| {});
+        plugged
     }
 
     async fn unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> GuestResult<()> {

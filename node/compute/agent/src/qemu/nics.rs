@@ -8,7 +8,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_net::{
-    FrameCounters, KernelNicFence, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, PortGateOpenError,
+    FrameCounters, KernelNicFence, NicBandwidthLimit, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, PortGateOpenError,
     SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
 };
 use pollux_qemu::NicTapFd;
@@ -39,6 +39,7 @@ pub(super) struct GuestNics {
     /// Changes only while `ports` is locked for reading.
     /// Lock order: `ports`, then this.
     settings: SyncMutex<NicSettingsForHotplug>,
+    limit: NicBandwidthLimit,
 }
 
 /// The settings applied to all NICs so far, to replay on a hotplugged one.
@@ -52,7 +53,16 @@ struct NicSettingsForHotplug {
 
 impl GuestNics {
     pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
-        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: SyncMutex::default() }
+        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: SyncMutex::default(), limit: NicBandwidthLimit::default() }
+    }
+
+    /// Limits the bandwidth of all NICs together.
+    pub(super) async fn set_limit(&self, bytes_per_s: Option<u64>) {
+        self.limit.set(bytes_per_s);
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            port.share_limit(self.limit.clone()).await;
+        }
     }
 
     /// Timestamps a request in every NIC's fence, before it is sent.

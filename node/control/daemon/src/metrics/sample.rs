@@ -158,6 +158,8 @@ impl MetricsSample {
             ("out", "malformed", frames.malformed_out),
             ("out", "oversize", frames.oversize_out),
             ("out", "lost", frames.lost_out),
+            ("out", "limited", frames.limited_out),
+            ("in", "limited", frames.limited_in),
             ("out", "announced", frames.announced),
             ("in", "passed", frames.frames_in),
             ("in", "dropped_closed", frames.dropped_in_closed),

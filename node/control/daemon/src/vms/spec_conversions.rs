@@ -5,6 +5,7 @@ use pollux_state::{
     ClusterState,
     id::{VmId, VolumeId},
     vm::{AffinityRules, GuestWatchdogAction, Nic, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange},
+    vm_limits::VmLimits,
 };
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
@@ -41,6 +42,7 @@ pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> Creat
         protection: protection_to_api(vm.protection),
         node: None,
         placement: affinity_rules(state, &vm.placement),
+        limits: limits_to_api(spec.limits),
     }
 }
 
@@ -65,6 +67,7 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
         windows: request.windows,
         rng: request.rng.unwrap_or_default(),
         vmgenid: request.vmgenid.unwrap_or_default(),
+        limits: VmLimits::default().with_change(limits_from_api(request.limits)),
         nics: Vec::new(),
         disks: Vec::new(),
         guest_agent: false,
@@ -91,6 +94,7 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         windows: request.windows,
         rng: request.rng,
         vmgenid: request.vmgenid,
+        limits: limits_from_api(request.limits),
         protection: request.protection.map(protection_from_api),
         ..VmSpecChange::default()
     }
@@ -129,6 +133,16 @@ pub(crate) fn protection_to_api(value: Protection) -> pollux_api::Protection {
         Protection::Lockstep => pollux_api::Protection::Lockstep,
         Protection::Restart => pollux_api::Protection::Restart,
     }
+}
+
+fn limits_from_api(limits: pollux_api::VmLimits) -> VmLimits {
+    let pollux_api::VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight } = limits;
+    VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight }
+}
+
+pub(crate) fn limits_to_api(limits: VmLimits) -> pollux_api::VmLimits {
+    let VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight } = limits;
+    pollux_api::VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight }
 }
 
 fn watchdog_from_api(value: pollux_api::GuestWatchdogAction) -> GuestWatchdogAction {

@@ -134,6 +134,8 @@ pub(crate) struct CreateVmArgs {
     #[command(flatten)]
     place: AffinityArgs,
     #[command(flatten)]
+    limits: super::limit_args::VmLimitArgs,
+    #[command(flatten)]
     first: VmFromImageArgs,
     /// Restart the VM if its guest hangs. The guest must feed the watchdog, for example with systemd's
     /// RuntimeWatchdogSec [default: none].
@@ -330,6 +332,7 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         hotplug: flags.no_hotplug.then_some(false),
         rng: None,
         vmgenid: None,
+        limits: flags.limits.into(),
         watchdog: flags.watchdog.map(GuestWatchdogAction::from),
         priority: flags.priority.map(VmPlacementPriority::from),
         autostart: flags.no_autostart.then_some(false),

@@ -14,6 +14,7 @@ mod from_image;
 mod installer;
 mod keys;
 mod login_check;
+mod limit_args;
 mod migrate;
 mod migration_takeback;
 mod nic;

@@ -9,6 +9,7 @@ use pollux_api::{
 
 use super::{
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
+    limit_args::VmLimitArgs,
     nic_arg::{mtu, nic},
     spec_file, view, wait,
 };
@@ -26,8 +27,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --kernel '' --volume root   # boot from a volume
   pollux vm set web --watchdog restart          # when its guest hangs
   pollux vm set web --priority high             # first when its host dies
+  pollux vm set web --iops 2000 --net-bandwidth 1Gbit
 
-Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux volume attach` and `pollux vm nic add` work while it runs.";
+Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. Limits apply immediately. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux volume attach` and `pollux vm nic add` work while it runs.";
 
 pub(crate) const RESTART_HELP: &str = "The guest is shut down via the ACPI power button, and boots again with the \
     pending changes of `pollux vm set`. Its memory and connections are lost.";
@@ -40,12 +42,13 @@ pub(crate) struct SetVmArgs {
     #[command(flatten)]
     changes: VmSettingChangeArgs,
     #[command(flatten)]
+    limits: VmLimitArgs,
+    #[command(flatten)]
     options: DryRunAndRevisionArgs,
 }
 
-/// Possible changes; at least one is needed.
+/// Possible changes.
 #[derive(Debug, Default, Args)]
-#[group(required = true, multiple = true)]
 struct VmSettingChangeArgs {
     /// Guest memory, such as 512M or 2G.
     #[arg(long, value_parser = memory_mib)]
@@ -154,7 +157,10 @@ pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), Cli
     if context.client.is_remote() {
         spec_file::refuse_relative_boot_files([&verb.changes.kernel, &verb.changes.initrd])?;
     }
-    let request = request(verb.changes)?;
+    let request = SetVm { limits: verb.limits.into(), ..request(verb.changes)? };
+    if request == SetVm::default() {
+        return Err(CliError::usage("give at least one change, such as --memory 4G").todo("see `pollux vm set --help`"));
+    }
     change(context, &verb.name, &request, verb.options, |vm| match &vm.next {
         Some(next) => format!(
             "VM {0} gets {1} at its next start; restart it now with `pollux vm restart {0}`\n",

@@ -3,7 +3,7 @@
 use pollux_api::{
     Blocker, Desired, GuestWatchdogAction, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
 };
-use pollux_display::vm::{WINDOWS, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
+use pollux_display::vm::{WINDOWS, describe_limits, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
 pub(crate) use pollux_display::vm::{
     location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
 };
@@ -122,6 +122,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     if vm.watchdog == GuestWatchdogAction::Restart {
         rows.push(("watchdog", "restart: if its guest hangs, it restarts".to_owned()));
     }
+    rows.extend(Some(describe_limits(&vm.limits)).filter(|text| !text.is_empty()).map(|text| ("limits", text)));
     rows.extend(priority_text(vm).map(|priority| ("priority", priority.to_owned())));
     rows.push(("autostart", yes_no(vm.autostart).to_owned()));
     rows.push(("created", format!("{} ({} ago)", format_time(vm.created), age(now, vm.created))));

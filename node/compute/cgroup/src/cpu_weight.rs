@@ -1,0 +1,79 @@
+//! Sets a process's share of the CPUs of a busy host.
+//!
+//! The kernel divides CPU time between groups first, so a thread's own priority has no effect against another VM. What
+//! counts is the VM's control group if it has the `cpu` controller, and otherwise the session's autogroup.
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+};
+
+use crate::VmCgroup;
+
+/// The largest `cpu.weight`.
+const WEIGHT_MAX: u64 = 10_000;
+
+/// The CPU weight of one process. A high one costs others nothing while the process sleeps.
+#[derive(Debug)]
+pub struct CpuWeight {
+    /// Kept open, so that it never means another process or group of the same name.
+    file: File,
+    /// The file takes a nice value instead of a weight.
+    is_autogroup: bool,
+}
+
+impl CpuWeight {
+    /// For the process `pid`, which is alone in its `group` and in its session.
+    ///
+    /// # Errors
+    /// The kernel has neither kind of group, or this process may not change it.
+    pub fn open(group: Option<&VmCgroup>, pid: i32) -> io::Result<Self> {
+        let weight = group.map(|group| group.path.join("cpu.weight")).filter(|weight| weight.exists());
+        let is_autogroup = weight.is_none();
+        let path = weight.unwrap_or_else(|| format!("/proc/{pid}/autogroup").into());
+        Ok(Self { file: File::options().write(true).open(path)?, is_autogroup })
+    }
+
+    /// Sets the weight; 100 is the usual one.
+    ///
+    /// # Errors
+    /// The process has exited, or the kernel refuses.
+    pub fn set(&self, weight: u64) -> io::Result<()> {
+        let weight = weight.clamp(1, WEIGHT_MAX);
+        // Each step of the nice value changes the share by a factor of 1.25.
+        let nice = (100.0 / weight as f64).log(1.25).round().clamp(-20.0, 19.0);
+        let value = if self.is_autogroup { format!("{nice:.0}") } else { weight.to_string() };
+        (&self.file).write_all(value.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs,
+        io::{BufRead as _, BufReader},
+        process::{Command, Stdio},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_session_gets_the_nearest_nice_value() {
+        if !rustix::process::geteuid().is_root() || !Path::new("/proc/self/autogroup").exists() {
+            return eprintln!("skipped: it needs root, and a kernel with a group for each session");
+        }
+        let mut command = Command::new("setsid");
+        command.args(["sh", "-c", "echo; read line"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        BufReader::new(child.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        let pid = child.id().cast_signed();
+        let nice = || fs::read_to_string(format!("/proc/{pid}/autogroup")).unwrap();
+
+        let weight = CpuWeight::open(None, pid).unwrap();
+        for (value, expected) in [(1000, -10), (1, 19), (100_000, -20), (100, 0)] {
+            weight.set(value).unwrap();
+            assert!(nice().ends_with(&format!("nice {expected}\n")), "{value}: {}", nice());
+        }
+        child.wait().unwrap();
+    }
+}

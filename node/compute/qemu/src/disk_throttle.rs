@@ -1,0 +1,27 @@
+//! Limits the disk I/O of a machine with QEMU's own throttle, which is no part of the device state.
+//!
+//! A pause lets the waiting requests through, so that a limit never lengthens it.
+
+use serde_json::json;
+
+use crate::{QemuMachine, QmpError, machine::REPLY_TIMEOUT};
+
+impl QemuMachine {
+    /// Limits the disks that the machine has now, all together. Also forgives what pauses have let through.
+    ///
+    /// # Errors
+    /// See [`QmpError`].
+    pub async fn limit_disks(&self, iops: Option<u64>, bytes_per_s: Option<u64>) -> Result<(), QmpError> {
+        let drives = self.qmp().execute("query-block", json!({}), REPLY_TIMEOUT).await?;
+        let devices = drives.as_array().into_iter().flatten().filter_map(|drive| drive["qdev"].as_str());
+        for device in devices.filter(|device| device.starts_with("/machine/peripheral/vd")) {
+            let throttle = json!({
+                "id": device, "group": "disks",
+                "iops": iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,
+                "bps": bytes_per_s.unwrap_or(0), "bps_rd": 0, "bps_wr": 0,
+            });
+            self.execute("block_set_io_throttle", throttle).await?;
+        }
+        Ok(())
+    }
+}
