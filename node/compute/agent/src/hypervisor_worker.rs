@@ -13,7 +13,7 @@ use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     AppliedState as Applied,
     id::{Generation, VmId},
-    vm::VmSpec,
+    vm::Vm,
 };
 use pollux_vm::{VmEffectTicket, VmEvent, migration_messages::MigrationStandbyDevices};
 use tokio::{
@@ -146,7 +146,8 @@ impl HypervisorWorkerState {
                 mut request,
                 reports,
             } => {
-                if let Some(spec) = self.spec(request.vm, index).await {
+                if let Some(Vm { spec, generation_id, .. }) = self.vm_as_of(request.vm, index).await {
+                    request.generation_id = generation_id;
                     request.spec = without.map(|device| spec.without_device(&device)).unwrap_or(spec);
                     self.launch(number, *request, reports).await;
                 }
@@ -179,11 +180,11 @@ impl HypervisorWorkerState {
         }
     }
 
-    /// The specification of a VM as of this entry or a later one; `None`: nobody needs it any more.
-    async fn spec(&self, vm: VmId, as_of: u64) -> Option<VmSpec> {
+    /// A VM as of this entry or a later one; `None`: nobody needs it any more.
+    async fn vm_as_of(&self, vm: VmId, as_of: u64) -> Option<Vm> {
         let mut applied = self.applied.clone();
         let view = self.cancel.run_until_cancelled(applied.wait_for(|applied| applied.applied >= as_of)).await?;
-        view.ok()?.state.vms.get(&vm).map(|vm| vm.spec.clone())
+        view.ok()?.state.vms.get(&vm).cloned()
     }
 
     async fn launch(&mut self, number: u64, request: GuestLaunchRequest, mut reports: mpsc::Receiver<GuestEvent>) {

@@ -232,6 +232,8 @@ impl QemuMachineFactory {
             }
         };
         let guest = QemuGuest::new(self.clone(), &request, machine, memory, group, ports, drives);
+        let over = guest.stopped.clone();
+        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().enforce_limits()));
         if let Some((state, since)) = kept_state {
             if let Some(since) = since {
                 guest.set_paused_since(clock_drift::instant_at(since));
@@ -246,10 +248,8 @@ impl QemuMachineFactory {
             }
         }
         self.roster.register(&guest);
-        let over = guest.stopped.clone();
         self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().monitor_agent()));
         self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().maintain_huge_pages()));
-        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().enforce_limits()));
         self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().forward_events(request.events)));
         Ok(guest)
     }
