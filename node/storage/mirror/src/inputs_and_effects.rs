@@ -21,6 +21,8 @@ pub enum ReplicaCompareError {
     GuestBusy,
     #[error("no in-sync replica sent its digest")]
     NoDigest,
+    #[error("the new replica failed, and may have lost data that was compared")]
+    NewReplicaFailed,
 }
 
 /// An event for the mirror.
@@ -127,6 +129,15 @@ pub enum MirrorInput {
         authority: ReplicaId,
         /// Copy differing pieces from `authority`. Members stay in the set meanwhile.
         repair: bool,
+    },
+    /// Like [`Self::Compare`] for the whole volume and without repair, but includes a replica that is still being
+    /// filled. Each piece is compared once it is copied, and the last once the replica is a member. If the replica
+    /// fails, the comparison ends with [`ReplicaCompareError::NewReplicaFailed`].
+    CompareBehindCopy {
+        /// The authoritative replica, according to the log.
+        authority: ReplicaId,
+        /// The replica that is being filled, or is about to be.
+        new: ReplicaId,
     },
     /// A [`ReplicaOp::Digest`] has succeeded.
     Digest {

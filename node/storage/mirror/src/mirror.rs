@@ -325,6 +325,7 @@ impl Mirror {
             MirrorInput::Prefer(prefer) => self.prefer = prefer,
             MirrorInput::Grown(size) => self.size = self.size.max(size),
             MirrorInput::Compare { range, authority, repair } => self.compare(range, authority, repair),
+            MirrorInput::CompareBehindCopy { authority, new } => self.compare_behind_copy(authority, new),
             MirrorInput::Digest { tag, digest } => self.on_digest(tag, digest, &mut fx),
         }
         if self.sealed {

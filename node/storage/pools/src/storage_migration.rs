@@ -1,4 +1,4 @@
-//! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas, waits out the old
+//! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas behind the copy, waits out the old
 //! replica's retention time, and then proposes the end of the migration. Without a writer, a node with an in-sync replica
 //! holds the volume while there is something to copy.
 //!
@@ -16,8 +16,8 @@ use pollux_state::{
     operation::{OperationKind, ReplicaCopyReport},
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeHoldPurpose},
 };
-use pollux_volume::{VolumeHandle, VolumeHandover};
-use tokio::time::Instant;
+use pollux_volume::{ReplicaComparison, VolumeHandle, VolumeHandover};
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::ROUNDS_MAX, wait_for_change};
 
@@ -25,6 +25,22 @@ use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::
 const RETRY_MS: u64 = 2_000;
 /// Time without progress after which a copy is cancelled if a drain waits for it.
 const STALLED_AFTER: Duration = Duration::from_mins(5);
+
+/// A comparison that began during the copy. Dropping it ends the comparison.
+struct ComparisonBehindCopy {
+    /// The volume as it was then.
+    volume: Volume,
+    result: oneshot::Receiver<Option<ReplicaComparison>>,
+}
+
+impl ComparisonBehindCopy {
+    /// True if nothing has happened to the volume's replicas since, except that the new one may have joined.
+    fn is_valid_for(&self, now: &Volume) -> bool {
+        let identity = |it: &Volume| (it.generation, it.size, it.moving.map(|moving| moving.op));
+        let has_joined = now.moving.is_some_and(|moving| now.set.contains(&moving.to));
+        identity(now) == identity(&self.volume) && now.version == self.volume.version + u64::from(has_joined)
+    }
+}
 
 /// The bytes that an operation had copied at its last progress, and the time of that.
 #[derive(Debug, Default)]
@@ -156,6 +172,7 @@ impl NodeStorage {
     pub(super) async fn drive_migration(self, id: VolumeId, generation: Generation, handle: VolumeHandle) {
         let mut applied = self.0.consensus.watch();
         let mut compared: Option<(OpId, u64)> = None;
+        let mut early: Option<ComparisonBehindCopy> = None;
         let (mut limited, mut was_rebuilding) = (None, false);
         let (mut finish, mut progress) = (VolumeMoveFinishDedup::default(), VolumeCopyStallDetector::default());
         loop {
@@ -171,9 +188,13 @@ impl NodeStorage {
             if std::mem::replace(&mut was_rebuilding, is_rebuilding) != is_rebuilding {
                 handle.set_background_copy(is_rebuilding).await;
             }
+            early.take_if(|early| !early.is_valid_for(it));
+            if let (None, Some(moving), Some(StorageMigrationStage::Copying)) = (&early, it.moving, it.migration_stage()) {
+                early = Some(self.compare_behind_copy(it, moving, &handle));
+            }
             match (it.moving, it.migration_stage()) {
                 (Some(moving), Some(StorageMigrationStage::Comparing)) if compared != Some((moving.op, it.version)) => {
-                    if self.compare(&state, it, moving, &handle).await {
+                    if self.compare(&state, it, moving, &handle, early.take()).await {
                         compared = Some((moving.op, it.version));
                     } else {
                         retry_in = Some(Duration::from_millis(RETRY_MS));
@@ -206,27 +227,50 @@ impl NodeStorage {
         }
     }
 
-    /// Compares the replicas, and reports the result to the log. `false`: there is no result.
+    fn compare_behind_copy(&self, it: &Volume, moving: StorageMigration, handle: &VolumeHandle) -> ComparisonBehindCopy {
+        let (mut sender, result) = oneshot::channel();
+        let (this, handle, id, authority) = (self.clone(), handle.clone(), it.id, it.authority);
+        self.spawn(async move {
+            let compare = async {
+                let _guard = this.0.compare_locks.lock(id, ReplicaComparePurpose::Migration).await;
+                handle.compare_behind_copy(authority, moving.to, ROUNDS_MAX).await
+            };
+            tokio::select! {
+                found = compare => drop(sender.send(found)),
+                () = sender.closed() => {}
+            }
+        });
+        ComparisonBehindCopy { volume: it.clone(), result }
+    }
+
+    /// Compares the replicas, unless that was done behind the copy, and reports the result to the log. `false`: there is no result.
     async fn compare(
         &self,
         state: &ClusterState,
         it: &Volume,
         moving: StorageMigration,
         handle: &VolumeHandle,
+        early: Option<ComparisonBehindCopy>,
     ) -> bool {
-        // A running comparison would find the same. Wait for it rather than restart it.
-        let _guard = self.0.compare_locks.lock(it.id, ReplicaComparePurpose::Migration).await;
-        if !is_unchanged(&self.state(), it) {
-            return false;
-        }
         failpoints::at(failpoints::Failpoint::VolumeCompare).await;
         let (asked, begun) = (Instant::now(), self.0.wall.now());
         let accepted = state.operations.get(&moving.op).map_or(begun, |operation| operation.started);
         let copied = copied_bytes(handle, moving.to);
+        let compare = async {
+            if let Some(early) = early
+                && let Ok(Some(found)) = early.result.await
+            {
+                return Some(found);
+            }
+            // A running comparison would find the same. Wait for it rather than restart it.
+            let _guard = self.0.compare_locks.lock(it.id, ReplicaComparePurpose::Migration).await;
+            handle.compare_fully(0..it.stored_bytes(), (it.authority, false), ROUNDS_MAX, |_| ()).await
+        };
         let found = tokio::select! {
-            found = handle.compare_fully(0..it.stored_bytes(), (it.authority, false), ROUNDS_MAX, |_| ()) => found,
+            biased;
             // The migration was cancelled, or the set has changed.
             () = self.wait_for_set_change(it) => None,
+            found = compare => found,
         };
         let Some(found) = found else { return false };
         let first =

@@ -4,6 +4,8 @@
 //! meanwhile. Guest writes do not wait long: the comparison yields and retries with half the size. If the guest writes
 //! there constantly, its writes are eventually blocked briefly, one chunk at a time; otherwise the comparison would
 //! never finish. With `repair`, a member that differs counts as lacking the piece, which is then copied to it.
+//!
+//! In a storage migration the comparison follows the copy, while both sides still have the data in their page caches.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,7 +15,7 @@ use core::ops::Range;
 
 use pollux_wire::id::ReplicaId;
 
-use super::{Mirror, PendingReplicaOp, ReplicaOpPurpose};
+use super::{Mirror, MirrorPeer, PendingReplicaOp, ReplicaOpPurpose};
 use crate::{
     Millis,
     bitmap::{DIRTY_CHUNK_BYTES, ExtentSet},
@@ -41,6 +43,8 @@ pub(super) struct ReplicaCompareState {
     remaining: Range<u64>,
     authority: ReplicaId,
     repair: bool,
+    /// A replica that takes part although it is still being filled, and whether that has begun.
+    new_replica: Option<(ReplicaId, bool)>,
     /// The time since which its first piece has waited, or at which writes to it were last held back.
     since: Millis,
     /// Maximum size of that piece, in bytes.
@@ -85,6 +89,7 @@ impl Mirror {
                 remaining,
                 authority,
                 repair,
+                new_replica: None,
                 since: self.now,
                 piece_bytes: self.piece_bytes_max(),
                 must_block: false,
@@ -93,6 +98,40 @@ impl Mirror {
                 block_attempts: 0,
                 rounds: VecDeque::new(),
             });
+        }
+    }
+
+    /// Begins a comparison that follows the copy to `new`.
+    pub(super) fn compare_behind_copy(&mut self, authority: ReplicaId, new: ReplicaId) {
+        self.compare(0..self.size, authority, false);
+        if let Some(comparison) = &mut self.comparison {
+            comparison.new_replica = Some((new, false));
+        }
+    }
+
+    fn new_replica(&self) -> Option<ReplicaId> {
+        self.comparison.as_ref()?.new_replica.map(|(id, _)| id)
+    }
+
+    /// True if the range cannot be compared yet, because of the new replica.
+    fn awaits_copy(&self, range: &Range<u64>) -> bool {
+        let Some(new) = self.new_replica() else { return false };
+        let is_last = self.comparison.as_ref().is_some_and(|comparison| range.end >= comparison.remaining.end);
+        let has_range = self.peers.get(&new).is_some_and(|peer| peer.receives_writes() && !peer.missing.overlaps(range));
+        !has_range || (is_last && !self.is_healthy(new))
+    }
+
+    /// Ends a comparison whose new replica has failed: it is filled again, partly behind the compared position.
+    fn check_new_replica(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let Some(ReplicaCompareState { new_replica: Some((new, has_begun)), remaining, .. }) = &mut self.comparison else {
+            return;
+        };
+        if self.peers.get(new).is_some_and(MirrorPeer::receives_writes) {
+            *has_begun = true;
+        } else if *has_begun {
+            let range = remaining.clone();
+            self.stop_comparing();
+            fx.push(MirrorEffect::Compared { range, outcome: Err(ReplicaCompareError::NewReplicaFailed), digest: None });
         }
     }
 
@@ -184,6 +223,7 @@ impl Mirror {
 
     /// Begins with as many pieces as is possible now.
     pub(super) fn compare_next(&mut self, fx: &mut Vec<MirrorEffect>) {
+        self.check_new_replica(fx);
         self.compare_first(fx);
         while let Some(range) = self.next_piece() {
             self.begin_round(range, fx);
@@ -198,15 +238,17 @@ impl Mirror {
         let uncontended = !comparison.must_block && comparison.piece_bytes >= self.limits.copy_bytes;
         let may = self.credit > 0 && self.finishing.is_none() && comparison.rounds.len() < self.pieces_max();
         let is_free = || !self.ranges.conflicts(&range, false) && self.members_missing(&range).is_empty();
-        (uncontended && may && !range.is_empty() && is_free()).then_some(range)
+        (uncontended && may && !range.is_empty() && is_free() && !self.awaits_copy(&range)).then_some(range)
     }
 
     /// Begins with the first piece, unless it is under way or that is impossible now.
     fn compare_first(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let largest_piece = |it: &ReplicaCompareState| it.remaining.start..it.remaining.end.min(it.remaining.start + it.piece_bytes);
+        let awaits_copy = self.comparison.as_ref().is_some_and(|comparison| self.awaits_copy(&largest_piece(comparison)));
         let Some(comparison) = self.comparison.as_mut().filter(|comparison| comparison.rounds.is_empty()) else {
             return;
         };
-        if self.credit <= 0 || self.finishing.is_some() {
+        if self.credit <= 0 || self.finishing.is_some() || awaits_copy {
             comparison.since = self.now;
             // The comparison may not resume soon, so do not keep writes blocked.
             return self.unblock_writes();
@@ -243,7 +285,8 @@ impl Mirror {
     /// Asks every member for the digest of a piece.
     fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<MirrorEffect>) {
         self.charge(range.end - range.start);
-        let (members, part) = (self.healthy_replicas(), ReplicaOp::Digest(self.hash));
+        let (mut members, part) = (self.healthy_replicas(), ReplicaOp::Digest(self.hash));
+        members.extend(self.new_replica().filter(|new| !self.is_healthy(*new)));
         let ask = |id| self.submit(id, ReplicaOpPurpose::Digest, part.clone(), range.clone(), fx);
         let pending: BTreeSet<ReplicaOpTag> = members.into_iter().map(ask).collect();
         if !pending.is_empty() {
@@ -307,7 +350,7 @@ impl Mirror {
     fn evaluate_round(&mut self, round: ReplicaDigestRound, fx: &mut Vec<MirrorEffect>) {
         let ReplicaDigestRound { range, mut digests, .. } = round;
         // Ignore replicas that have left meanwhile.
-        digests.retain(|id, _| self.is_healthy(*id));
+        digests.retain(|id, _| self.is_healthy(*id) || self.new_replica() == Some(*id));
         let Some((authority, repair)) = self.comparison.as_ref().map(|it| (it.authority, it.repair)) else { return };
         let reference = digests.get(&authority).or(digests.values().next()).copied();
         let Some(reference) = reference else {

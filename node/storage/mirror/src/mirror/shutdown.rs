@@ -121,7 +121,7 @@ impl Mirror {
             | MirrorInput::Rebooted { .. }
             | MirrorInput::Active(_)
             | MirrorInput::StartResync { .. } => {}
-            MirrorInput::Compare { .. } | MirrorInput::Fenced => {}
+            MirrorInput::Compare { .. } | MirrorInput::CompareBehindCopy { .. } | MirrorInput::Fenced => {}
             MirrorInput::Credit(_) | MirrorInput::Holes { .. } | MirrorInput::Tick | MirrorInput::Release { .. } => {}
             // The guest will not return.
             MirrorInput::Finish => {

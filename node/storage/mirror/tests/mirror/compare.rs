@@ -58,6 +58,55 @@ fn all_members_are_compared_piece_by_piece() {
     assert!(harness.pending.is_empty(), "finished without repair: {:?}", harness.pending);
 }
 
+/// A mirror that fills R2 from R1, with a comparison behind the copy.
+fn filling() -> MirrorHarness {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.send(MirrorInput::CompareBehindCopy { authority: R1, new: R2 });
+    harness.send(MirrorInput::Added { replica: R2 });
+    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.start_resync(R2, 0..0);
+    harness.complete_first(|op| matches!(op, ReplicaOp::RecordMissing(..)));
+    assert!(pieces(&harness).is_empty(), "nothing is copied yet");
+    harness
+}
+
+/// Completes all requests. R2 has other data in the piece at `corrupt`.
+fn run_until_idle(harness: &mut MirrorHarness, corrupt: u64) {
+    while let Some((replica, _, op, range)) = harness.pending.first().cloned() {
+        if op == DIGEST {
+            harness.send_digest(replica, u8::from(replica == R2 && range.contains(&corrupt)));
+        } else {
+            harness.complete_first(|_| true);
+        }
+    }
+}
+
+#[test]
+fn comparison_follows_the_copy_and_ends_after_the_join() {
+    let mut harness = filling();
+    run_until_idle(&mut harness, COPY);
+    let results = harness.take_results();
+    assert_eq!(results.last().map(|(range, _)| range.end), Some(SIZE - COPY));
+    let differing: Vec<_> = results.into_iter().filter(|(_, outcome)| *outcome != Ok(BTreeSet::new())).collect();
+    assert_eq!(differing, [(COPY..2 * COPY, Ok([R2].into()))]);
+    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
+
+    harness.commit_set(2, &[R1, R2]);
+    run_until_idle(&mut harness, COPY);
+    assert_eq!(harness.take_results(), [(SIZE - COPY..SIZE, Ok(BTreeSet::new()))]);
+}
+
+#[test]
+fn comparison_behind_the_copy_is_void_if_the_new_replica_fails() {
+    let mut harness = filling();
+    run_until_idle(&mut harness, SIZE);
+    harness.take_results();
+
+    harness.send(MirrorInput::Disconnected { replica: R2, reason: "its host rebooted".into() });
+
+    assert_eq!(harness.take_results(), [(SIZE - COPY..SIZE, Err(ReplicaCompareError::NewReplicaFailed))]);
+}
+
 /// The pieces of which a replica's digest is awaited, by their numbers.
 fn pieces(harness: &MirrorHarness) -> Vec<u64> {
     harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|asked| asked.3.start / COPY).collect()

@@ -92,10 +92,22 @@ impl VolumeHandle {
         authority: ReplicaId,
         repair: bool,
     ) -> Option<watch::Receiver<ReplicaComparison>> {
+        self.begin_comparison(range.clone(), MirrorInput::Compare { range, authority, repair }).await
+    }
+
+    async fn begin_comparison(&self, range: Range<u64>, input: MirrorInput) -> Option<watch::Receiver<ReplicaComparison>> {
         let (found, progress) =
             watch::channel(ReplicaComparison { reached: range.start, ..ReplicaComparison::default() });
-        self.control.send(VolumeControlRequest::Compare { range, authority, repair, found }).await.ok()?;
+        self.control.send(VolumeControlRequest::Compare { range, input: Box::new(input), found }).await.ok()?;
         Some(progress)
+    }
+
+    /// Like [`Self::compare_fully`] for the whole volume, while the replica `new` is being filled. It ends after that
+    /// replica has joined the in-sync set, or with `None` if the replica fails first.
+    pub async fn compare_behind_copy(&self, authority: ReplicaId, new: ReplicaId, rounds: u32) -> Option<ReplicaComparison> {
+        let progress = self.begin_comparison(0..u64::MAX, MirrorInput::CompareBehindCopy { authority, new }).await?;
+        let found = wait_for_end(progress, &mut |_| ()).await?;
+        self.compare_skipped(found, (authority, false), rounds, |_| ()).await
     }
 
     /// Like [`Self::compare`], but waits for the end and calls `on_progress` at each step. Skipped ranges are compared again,
@@ -109,27 +121,34 @@ impl VolumeHandle {
         rounds: u32,
         mut on_progress: impl FnMut(&ReplicaComparison),
     ) -> Option<ReplicaComparison> {
-        let mut found = self.compare_once(range, authority, repair, &mut on_progress).await?;
+        let found = wait_for_end(self.compare(range, authority, repair).await?, &mut on_progress).await?;
+        self.compare_skipped(found, (authority, repair), rounds, on_progress).await
+    }
+
+    async fn compare_skipped(
+        &self,
+        mut found: ReplicaComparison,
+        (authority, repair): (ReplicaId, bool),
+        rounds: u32,
+        mut on_progress: impl FnMut(&ReplicaComparison),
+    ) -> Option<ReplicaComparison> {
         for _ in 1..rounds {
             if found.skipped.is_empty() {
                 break;
             }
             for range in std::mem::take(&mut found.skipped) {
-                found.merge(self.compare_once(range, authority, repair, &mut |_| ()).await?);
+                found.merge(wait_for_end(self.compare(range, authority, repair).await?, &mut |_| ()).await?);
             }
             on_progress(&found);
         }
         Some(found)
     }
+}
 
-    async fn compare_once(
-        &self,
-        range: Range<u64>,
-        authority: ReplicaId,
-        repair: bool,
+async fn wait_for_end(
+        mut progress: watch::Receiver<ReplicaComparison>,
         on_progress: &mut impl FnMut(&ReplicaComparison),
     ) -> Option<ReplicaComparison> {
-        let mut progress = self.compare(range, authority, repair).await?;
         loop {
             let now = progress.borrow_and_update().clone();
             on_progress(&now);
@@ -141,15 +160,13 @@ impl VolumeHandle {
                 return None;
             }
         }
-    }
 }
 
 impl Volume {
     pub(super) fn compare(
         &mut self,
         range: Range<u64>,
-        authority: ReplicaId,
-        repair: bool,
+        input: MirrorInput,
         found: watch::Sender<ReplicaComparison>,
     ) {
         let end = range.end.min(self.size);
@@ -162,7 +179,7 @@ impl Volume {
             return;
         }
         self.comparison = Some((end, found));
-        self.apply(MirrorInput::Compare { range, authority, repair });
+        self.apply(input);
         self.tick_soon();
     }
 
@@ -181,6 +198,9 @@ impl Volume {
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         digest: Option<DiskRangeDigest>,
     ) {
+        if outcome == Err(ReplicaCompareError::NewReplicaFailed) {
+            self.comparison = None;
+        }
         let Some((end, found)) = &self.comparison else { return };
         let finished = range.end >= *end;
         let bytes = range.end - range.start;

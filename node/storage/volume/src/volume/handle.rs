@@ -79,7 +79,7 @@ pub(super) enum VolumeControlRequest {
     /// A lockstep epoch, or lockstep itself, has ended; the secondary may resume from any of `replicas`.
     Epoch { replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>, done: oneshot::Sender<Vec<ReplicaId>> },
     /// Compare the replicas.
-    Compare { range: Range<u64>, authority: ReplicaId, repair: bool, found: watch::Sender<ReplicaComparison> },
+    Compare { range: Range<u64>, input: Box<MirrorInput>, found: watch::Sender<ReplicaComparison> },
 }
 
 /// A volume that is in use.
@@ -231,9 +231,7 @@ impl Volume {
                     let _ = done.send(true);
                 }
             }
-            VolumeControlRequest::Compare { range, authority, repair, found } => {
-                self.compare(range, authority, repair, found)
-            }
+            VolumeControlRequest::Compare { range, input, found } => self.compare(range, *input, found),
             VolumeControlRequest::TakeBack { done } => self.take_back(done),
             // After a handover nothing is in flight. A volume that had already stopped may lack acknowledged writes.
             VolumeControlRequest::Relinquish if self.peers.suspended || self.stopped.is_some() => {}
