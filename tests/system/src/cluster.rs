@@ -525,8 +525,7 @@ impl TestCluster {
     /// Sends SIGKILL to the one QEMU of a node, and returns its process id.
     #[track_caller]
     pub(crate) fn kill_qemu_without_waiting(&self, node: &str) -> i32 {
-        let qemus = node_resource_counts::qemu_pids(&self.host(node)).expect("its processes can be listed");
-        let [qemu] = qemus[..] else { panic!("one QEMU on {node}, and not {qemus:?}") };
+        let qemu = self.qemu_pid(node);
         let process = nix::unistd::Pid::from_raw(qemu);
         nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).expect("it can be killed");
         qemu

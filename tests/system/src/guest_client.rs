@@ -3,7 +3,7 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use pollux_lab::LabNamespaceHost;
@@ -142,6 +142,18 @@ impl TestGuestClient {
     pub fn check_memory(&self) {
         let reply = self.request("CHECK");
         assert!(reply.starts_with("OK "), "the guest's memory is not what it wrote: {reply}");
+    }
+
+    /// The lag of the guest's clock behind this host's, in milliseconds; negative: it is ahead.
+    ///
+    /// # Panics
+    /// If the guest does not tell its time.
+    #[must_use]
+    pub fn clock_lag_ms(&self) -> i64 {
+        let reply = self.request("TIME");
+        let guest_time: i64 = reply.strip_prefix("OK ").and_then(|time| time.parse().ok()).expect("a time");
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
+        i64::try_from(now).expect("it fits in i64") - guest_time
     }
 
     pub(crate) fn ip(&self) -> IpAddr {

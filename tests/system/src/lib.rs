@@ -13,6 +13,7 @@
 //! - [`fillable_pool`] is a pool that can be filled; [`raft_log_filesystem`] is a Raft log disk that can be filled or made to hang.
 //! - [`migration_faults`] injects every fault at every failpoint of a migration, and [`volume_migration_faults`] of a storage
 //!   migration. [`storage`] has the other pool and volume helpers.
+//! - [`under_kvm`] runs a test under KVM, on any machine.
 //! - [`node_resource_counts`] counts processes and interfaces without asking the daemons.
 //! - [`wait`] is the only way to wait: for a condition, with a deadline.
 //!
@@ -29,6 +30,7 @@ pub mod fillable_pool;
 pub mod guest_client;
 pub mod guest_image;
 pub mod guest_safety_monitor;
+mod kvm_host;
 mod lockstep;
 pub mod lockstep_faults;
 pub mod migration_faults;
@@ -48,6 +50,7 @@ pub use cluster::{ADDRESS, TestCluster, built_binary};
 pub use fillable_pool::SMALL_POOL;
 pub use guest_client::{COMMAND_TIMEOUT, TestGuestClient};
 pub use guest_image::assert_succeeds;
+pub use kvm_host::under_kvm;
 pub use migration_faults::{Failpoint, FailpointGuard};
 pub use pollux_chaos::cluster_status::cli_json;
 pub use storage::POOL;

@@ -1,7 +1,5 @@
 //! A lockstep VM survives the failure of its primary or its secondary.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use pollux_system_tests::{
     ADDRESS, Failpoint, FailpointGuard, POOL, SETTLE, TestCluster, TestGuestClient, Vm, cli_json::Happened, exit,
     wait_for, wait_true, wait_until,
@@ -182,7 +180,7 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
 fn check_clock_after_migration(cluster: &TestCluster, guest: &TestGuestClient) -> i64 {
     cluster.wait_vm("n2", "its address to be reported", |vm| vm.addresses == Some(vec!["10.78.0.10".to_owned()]));
     guest.request("FILL 64 random");
-    let before = clock_lag_ms(guest);
+    let before = guest.clock_lag_ms();
 
     // The guest is paused for the entire migration.
     let _ = cluster.run("n1", "vm migrate web --to n2 --warm").code(0);
@@ -191,16 +189,8 @@ fn check_clock_after_migration(cluster: &TestCluster, guest: &TestGuestClient) -
 }
 
 fn check_clock_drift(guest: &TestGuestClient, before: i64) -> Result<(), String> {
-    let lost = clock_lag_ms(guest) - before;
+    let lost = guest.clock_lag_ms() - before;
     if lost.abs() < 250 { Ok(()) } else { Err(format!("it lost {lost} ms")) }
-}
-
-/// The lag of the guest's clock behind this host's, in milliseconds; negative: it is ahead.
-fn clock_lag_ms(guest: &TestGuestClient) -> i64 {
-    let reply = guest.request("TIME");
-    let guest_time: i64 = reply.strip_prefix("OK ").and_then(|guest_time| guest_time.parse().ok()).expect("a time");
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
-    i64::try_from(now).expect("it fits in i64") - guest_time
 }
 
 #[test]

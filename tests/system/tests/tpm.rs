@@ -27,7 +27,6 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
     cluster.restart_with("n1", &["--keep-guests", "2m"]);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--tpm", "--protect", "restart"]);
     let boot = guest.boot_id();
-    pollux("vm protect web lockstep").assert_refused(exit::USAGE, &["cannot protect a VM with a TPM"]);
 
     // A new TPM has nothing. Its process is as confined as QEMU.
     assert_eq!(tpm::read(&guest), None);
@@ -76,6 +75,38 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
     kill(Pid::from_raw(swtpms(&cluster, "n2")[0]), Signal::SIGTERM).unwrap();
     let events = || pollux("events").json::<Value>().to_string();
     wait_until("the reason to be reported", events, |events| events.contains("its TPM failed: swtpm exited with"));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn tpm_state_survives_failovers_in_lockstep() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    cluster.create_volume("data", "8M", &["n1", "n2"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--tpm", "--protect", "lockstep"]);
+    let boot = guest.boot_id();
+    cluster.wait_protected_by("n3", "n2");
+    tpm::define(&guest);
+
+    // Each change follows checkpoints of an idle TPM, and the failover follows its reply immediately.
+    let failovers: [&dyn Fn(); 2] =
+        [&|| drop(cluster.run("n3", "vm failover web --test").code(exit::OK)), &|| cluster.kill("n2")];
+    for (value, (fail_over, owner)) in (1..).zip(failovers.into_iter().zip(["n2", "n1"])) {
+        cluster.verify_secondary("n3");
+        tpm::extend(&guest);
+        let measured = tpm::measurement(&guest);
+        tpm::write(&guest, value);
+        fail_over();
+        cluster.wait_running_on(owner);
+        assert_eq!((guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest)), (boot.clone(), Some(value), measured));
+    }
+
+    // The volume has the state that the guest continued with.
+    for line in ["vm stop web --force", "vm start web --wait"] {
+        let _: Value = cluster.run("n3", line).json();
+    }
+    assert_ne!(guest.boot_id(), boot);
+    assert_eq!(tpm::read(&guest), Some(2));
 }
 
 #[test]

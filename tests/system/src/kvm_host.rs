@@ -1,0 +1,50 @@
+//! Runs a test under KVM: on this machine if it can, and otherwise again inside `deploy/kvm-host`.
+
+use std::{env, fs, process::Command, thread};
+
+use crate::{TestCluster, assert_succeeds, guest_image, node_resource_counts};
+
+/// Runs the calling test's `body` where KVM works.
+///
+/// # Panics
+/// If the test fails.
+pub fn under_kvm(body: impl FnOnce()) {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let can_virtualise = cpuinfo.split_ascii_whitespace().any(|flag| flag == "vmx" || flag == "svm");
+    if can_virtualise && fs::File::open("/dev/kvm").is_ok() {
+        return body();
+    }
+    let _built = guest_image::TestGuestBootFiles::build();
+    let test = thread::current().name().expect("a test runs in a thread with its name").to_owned();
+    let mut host = Command::new(guest_image::repository().join("deploy/kvm-host"));
+    host.arg(env::current_exe().expect("a test knows its own path"));
+    assert_succeeds(host.args(["--exact", &test, "--include-ignored", "--nocapture"]));
+}
+
+impl TestCluster {
+    /// The process of the only QEMU on a node.
+    ///
+    /// # Panics
+    /// Unless there is exactly one.
+    #[track_caller]
+    #[must_use]
+    pub fn qemu_pid(&self, node: &str) -> i32 {
+        let qemus = node_resource_counts::qemu_pids(&self.host(node)).expect("its processes can be listed");
+        let [qemu] = qemus[..] else { panic!("one QEMU on {node}, and not {qemus:?}") };
+        qemu
+    }
+
+    /// One of KVM's statistics for the only guest on a node, such as `pages_2m`.
+    ///
+    /// # Panics
+    /// If KVM does not run that guest, or debugfs is not mounted.
+    #[track_caller]
+    #[must_use]
+    pub fn kvm_statistic(&self, node: &str, name: &str) -> u64 {
+        let prefix = format!("{}-", self.qemu_pid(node));
+        let mut vms = fs::read_dir("/sys/kernel/debug/kvm").expect("debugfs is mounted").flatten();
+        let vm = vms.find(|vm| vm.file_name().to_string_lossy().starts_with(&prefix)).expect("KVM runs the guest");
+        let value = fs::read_to_string(vm.path().join(name)).expect("KVM has this statistic");
+        value.trim().parse().expect("it is a number")
+    }
+}

@@ -1,0 +1,153 @@
+//! Linux guests under KVM, whose vCPUs, clock and page tables differ from those of TCG.
+
+use pollux_system_tests::{
+    ADDRESS, OperationResultJson, SETTLE, TestCluster, TestGuestClient, exit, guest_image, tpm, under_kvm, wait_until,
+};
+use serde_json::Value;
+
+/// Waits until KVM maps the guest's working set in huge pages.
+fn wait_huge(cluster: &TestCluster, guest: &TestGuestClient, node: &str) {
+    let huge_pages = || {
+        // KVM maps only what the guest touches.
+        guest.check_memory();
+        cluster.kvm_statistic(node, "pages_2m")
+    };
+    wait_until("KVM to map huge pages", huge_pages, |pages| *pages >= 4);
+}
+
+/// Waits until the guest's clock has the lag that it had at first.
+fn wait_clock(guest: &TestGuestClient, lag_ms: i64) {
+    wait_until("the guest's clock to catch up", || guest.clock_lag_ms() - lag_ms, |lost| lost.abs() < 250);
+}
+
+#[test]
+fn kvm_guest_migrates_and_has_huge_pages() {
+    under_kvm(|| {
+        let cluster = TestCluster::start(2);
+        let (guest, boot) = cluster.boot_vm("n1");
+        let cpu = guest.shell("grep -m 1 flags /proc/cpuinfo; cat /sys/devices/system/clocksource/*/available_clocksource");
+        assert!(["smep", "erms", "kvm-clock"].iter().all(|word| cpu.contains(word)), "{cpu}");
+        guest.request("FILL 8 random");
+        guest.request("DIRTY 8 1");
+        wait_huge(&cluster, &guest, "n1");
+
+        cluster.migrate("n1", "n2");
+
+        assert_eq!(guest.boot_id(), boot);
+        wait_huge(&cluster, &guest, "n2");
+    });
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_in_lockstep_survives_failovers() {
+    under_kvm(|| {
+        // As the package sets it. The other tests cover an untouched host.
+        let setting = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
+        if std::env::temp_dir() == std::path::Path::new("/scratch") {
+            std::fs::write(setting, "advise").unwrap();
+        }
+        let cluster = TestCluster::start(3);
+        cluster.add_pools();
+        cluster.create_volume("data", "16M", &["n1", "n2"]);
+        let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--vcpus", "2"]);
+        let (boot, lag_ms) = (guest.boot_id(), guest.clock_lag_ms());
+        guest.request("FILL 8 random");
+        guest.request("DIRTY 8 1");
+        guest.start_disk_workload(256, 20);
+        wait_huge(&cluster, &guest, "n1");
+
+        assert_eq!(cluster.enable_lockstep("n3"), ("n1".to_owned(), "n2".to_owned()));
+        assert_eq!(cluster.kvm_statistic("n1", "pages_2m"), 0, "writes are tracked in small pages");
+        let monitor = cluster.monitor(&guest);
+        monitor.wait_first_acks();
+        cluster.verify_secondary("n3");
+        let _ = cluster.run("n3", "vm failover web --test").code(exit::OK);
+        cluster.verify_secondary("n3");
+        cluster.kill("n2");
+        cluster.wait_running_on("n1");
+
+        guest.check_memory();
+        guest.check_disk();
+        monitor.finish().assert_nothing_lost(&boot);
+        wait_clock(&guest, lag_ms);
+    });
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_survives_snapshot_throttle_and_reboot() {
+    under_kvm(|| {
+        let cluster = TestCluster::start(2);
+        let _pools = ["n1", "n2"].map(|node| cluster.reflink_pool(node));
+        cluster.create_volume_in("small", "data", "16M", &["n1", "n2"]);
+        let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+        let (boot, lag_ms) = (guest.boot_id(), guest.clock_lag_ms());
+        assert!(lag_ms.abs() < 1500, "it booted {lag_ms} ms behind the host");
+        guest.start_disk_workload(256, 20);
+        assert_eq!(cluster.run("n2", "snapshot create web monday").json::<Value>()["usable"], true);
+
+        guest.request("FILL 16 random");
+        guest.request("DIRTY 16 4000");
+        let migration = cluster.run("n2", "vm migrate web --to n2 --bandwidth 10MB --allow-throttle --max-blackout 600ms");
+        let report = migration.code(exit::OK).value::<OperationResultJson>().report.unwrap();
+        assert!(report.throttle_percent > 0, "it would not have converged otherwise: {report:?}");
+        guest.request("DIRTY 16 1");
+        wait_clock(&guest, lag_ms);
+
+        guest.check_memory();
+        guest.check_disk();
+        assert_eq!(guest.boot_id(), boot);
+        guest.send("REBOOT");
+        guest.wait_reboot(&boot, SETTLE);
+    });
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_uefi_guest_survives_daemon_restart_and_migration() {
+    under_kvm(|| {
+        let cluster = TestCluster::start(2);
+        cluster.add_pools();
+        let disk = cluster.dir("n1").join("uefi.img");
+        guest_image::uefi_disk(&disk, &format!("{} pollux.ip={ADDRESS}/24", guest_image::KERNEL_OPTIONS));
+        cluster.import("root", &disk, &["n1", "n2"]);
+        let _: Value = cluster.run("n1", "vm create web --node n1 --nic br0 --volume root --firmware uefi").json();
+        let guest = TestGuestClient::at(&cluster, ADDRESS);
+        let (boot, lag_ms) = (guest.boot_id(), guest.clock_lag_ms());
+        guest.request("FILL 8 random");
+
+        cluster.restart_keeping_guests("n1");
+        wait_clock(&guest, lag_ms);
+        wait_huge(&cluster, &guest, "n1");
+        cluster.migrate("n1", "n2");
+
+        guest.check_memory();
+        assert_eq!(guest.boot_id(), boot);
+        assert!(guest.shell("ls /sys/firmware/efi/efivars").contains("BootOrder"));
+    });
+}
+
+/// Linux does not use Hyper-V's timers under KVM, but its machine has their memory blocks.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_with_hyper_v_and_tpm_fails_over() {
+    under_kvm(|| {
+        let cluster = TestCluster::start(3);
+        cluster.add_pools();
+        cluster.create_volume("data", "16M", &["n1", "n2"]);
+        let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--tpm", "--no-start"]);
+        for line in ["vm set web --windows yes", "vm start web --wait"] {
+            let _: Value = cluster.run("n1", line).json();
+        }
+        let boot = guest.boot_id();
+        cluster.enable_lockstep("n3");
+        tpm::define(&guest);
+        tpm::write(&guest, 7);
+
+        cluster.kill("n1");
+
+        cluster.wait_running_on("n2");
+        assert_eq!((guest.boot_id(), tpm::read(&guest)), (boot, Some(7)));
+    });
+}
