@@ -1,6 +1,6 @@
 //! The live migration systems under comparison.
 
-mod certificates;
+pub(crate) mod certificates;
 mod pollux;
 pub(crate) mod qemu_command_line;
 mod qemu_native;

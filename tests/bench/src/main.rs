@@ -8,10 +8,12 @@
 mod compared_migrators;
 mod comparison;
 mod cpu_load_generator;
+mod cpu_time;
 mod daemon_footprint;
 mod disk_server;
-mod display_device_overhead;
+mod device_overhead;
 mod failover;
+mod guest_speed;
 mod ha_restart;
 mod lockstep;
 mod lockstep_resync;
@@ -56,10 +58,12 @@ enum BenchSubcommand {
     Migrate(migrate::MigrationBenchOptions),
     /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
     StorageMove(storage_move::StorageMoveBenchOptions),
+    /// Measures the memory and the disk of the same guest under Pollux, and in a QEMU as libvirt starts it.
+    Guest(guest_speed::GuestBenchOptions),
     /// Measures client requests to the same guest with and without lockstep.
     Lockstep(lockstep::LockstepBenchOptions),
-    /// Migrates and protects the same guest with and without a screen.
-    Screen(display_device_overhead::ScreenBenchOptions),
+    /// Migrates and protects the same guest with and without optional devices.
+    Devices(device_overhead::DeviceBenchOptions),
     /// Takes snapshots of a fragmented volume under a guest that writes.
     Snapshot(snapshot::SnapshotBenchOptions),
     /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
@@ -136,6 +140,10 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
             let all = storage_move::run(&testbed()?, &options)?;
             BenchReport::new(&comparison::rows(&all), storage_move::table(&all), storage_move::verdicts(&all))
         }
+        BenchSubcommand::Guest(options) => {
+            let all = guest_speed::run(&testbed()?, &options)?;
+            BenchReport::new(&comparison::rows(&all), migration_report::table(&all), guest_speed::verdicts(&all))
+        }
         BenchSubcommand::Lockstep(options) => {
             let all = lockstep::run(&testbed()?, &options)?;
             BenchReport::new(&lockstep::rows(&all), lockstep::table(&all), lockstep::verdicts(&all))
@@ -143,8 +151,8 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Machine(options) => {
             BenchReport::plain(&qemu_checkpoint_cost::run(workspace, &options)?, qemu_checkpoint_cost::table)
         }
-        BenchSubcommand::Screen(options) => {
-            BenchReport::plain(&display_device_overhead::run(&testbed()?, &options)?, display_device_overhead::table)
+        BenchSubcommand::Devices(options) => {
+            BenchReport::plain(&device_overhead::run(&testbed()?, &options)?, device_overhead::table)
         }
         BenchSubcommand::Snapshot(options) => {
             BenchReport::plain(&snapshot::run(workspace, &options)?, qemu_checkpoint_cost::table)

@@ -16,7 +16,7 @@ use pollux_probe::blackout::ProbeBlackoutStats;
 use crate::{
     compared_migrators::BenchedMigrationSystem,
     comparison::{BenchMetric, CompetitorComparison, compare},
-    cpu_load_generator,
+    cpu_load_generator, cpu_time,
     migration_case::MigrationCase,
     migration_stats::MigrationBenchSample,
     probe_process::{BlackoutProbeProcess, check_rules},
@@ -87,10 +87,10 @@ fn measure(
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
-    let (pause, total, traffic) = cpu_load_generator::with_load(busy, || {
+    let ((pause, cpu_s), total, traffic) = cpu_load_generator::with_load(busy, || {
         let meter = MigrationTrafficMeter::start(&testbed.source);
         let started = Instant::now();
-        let sample = (migrator.migrate()?, started.elapsed(), meter.finish()?);
+        let sample = (cpu_time::measure(|| migrator.migrate())?, started.elapsed(), meter.finish()?);
         thread::sleep(SETTLE_TIME);
         anyhow::Ok(sample)
     })?;
@@ -106,7 +106,7 @@ fn measure(
         eprintln!("bench: phases of the pause, ms: {}", pause.parts_us.iter().map(part).collect::<Vec<_>>().join("  "));
     }
     let (blackout_ms, pause_ms) = (report.longest_gap_ms, pause.ms);
-    Ok(MigrationBenchSample { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
+    Ok(MigrationBenchSample { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms, cpu_s })
 }
 
 /// Checks that there was one instance, that it survived, and that the gap was not the probe's own.

@@ -4,11 +4,12 @@ use crate::{
     compared_migrators::BenchedMigrationSystem,
     comparison::{self, CompetitorComparison, cells},
     migration_case::MigrationCase,
-    migration_stats::{BLACKOUT, RATE},
+    migration_stats::{BLACKOUT, CPU, RATE},
 };
 
 /// The ratios aimed at (docs/performance.md): the blackout against any peer, and the rate against multifd over TLS.
 const BLACKOUT_RATIO_MAX: f64 = 0.8;
+const CPU_RATIO_MAX: f64 = 0.8;
 const RATE_RATIOS_MIN: [(MigrationCase, f64); 3] =
     [(MigrationCase::Idle, 1.2), (MigrationCase::Dirty50, 1.2), (MigrationCase::Random, 0.9)];
 
@@ -33,10 +34,13 @@ pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
         let rates = comparisons.iter().filter(|it| (it.case, it.metric, it.peer_name) == target);
         lines.extend(rates.map(|it| verdict(it, it.ratio() >= least, &format!("at least {least:.1}"))));
     }
+    let target = (MigrationCase::Random.name(), CPU, BenchedMigrationSystem::MultifdTls.name());
+    let costs = comparisons.iter().filter(|it| (it.case, it.metric, it.peer_name) == target);
+    lines.extend(costs.map(|it| verdict(it, it.ratio() <= CPU_RATIO_MAX, &format!("at most {CPU_RATIO_MAX:.1}"))));
     lines
 }
 
-fn verdict(comparison: &CompetitorComparison, is_met: bool, target: &str) -> String {
+pub(crate) fn verdict(comparison: &CompetitorComparison, is_met: bool, target: &str) -> String {
     let CompetitorComparison { case, metric, pollux, peer, peer_name } = comparison;
     let [ours, theirs] = [pollux, peer].map(|side| format!("{:.*}", metric.digits, side.median));
     let (met, ratio) = (if is_met { "met   " } else { "MISSED" }, comparison.ratio());

@@ -15,6 +15,9 @@ pub(crate) const BLACKOUT: BenchMetric = BenchMetric { name: "blackout_ms", digi
 /// The guest's pause as reported by the hypervisor.
 const PAUSE: BenchMetric = BenchMetric { name: "pause_ms", digits: 1 };
 
+/// CPU seconds of the whole machine, with both ends and the guest, per GB of guest memory.
+pub(crate) const CPU: BenchMetric = BenchMetric { name: "cpu_s_per_gb", digits: 2 };
+
 /// The measurements of one migration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MigrationBenchSample {
@@ -23,6 +26,7 @@ pub(crate) struct MigrationBenchSample {
     pub(crate) wire_busy: Duration,
     pub(crate) blackout_ms: f64,
     pub(crate) pause_ms: f64,
+    pub(crate) cpu_s: f64,
 }
 
 impl MigrationBenchSample {
@@ -34,6 +38,7 @@ impl MigrationBenchSample {
             (RATE, megabytes / self.wire_busy.as_secs_f64()),
             (BLACKOUT, self.blackout_ms),
             (PAUSE, self.pause_ms),
+            (CPU, self.cpu_s * 1e3 / megabytes),
         ]
     }
 }
@@ -46,7 +51,7 @@ mod tests {
     fn sample(total_ms: u64, blackout_ms: f64) -> Vec<(BenchMetric, f64)> {
         let total = Duration::from_millis(total_ms);
         let sample =
-            MigrationBenchSample { total, wire_bytes: 1000, wire_busy: total / 2, blackout_ms, pause_ms: 10.0 };
+            MigrationBenchSample { total, wire_bytes: 1000, wire_busy: total / 2, blackout_ms, pause_ms: 10.0, cpu_s: 1.0 };
         sample.values(MigrationCase::Idle)
     }
 
@@ -61,7 +66,7 @@ mod tests {
         let runs = [(POLLUX, 1000, 50.0), ("tcp", 2000, 100.0), ("tls", 4000, 200.0), (POLLUX, 3000, 150.0)];
         let samples = runs.map(|(system, total_ms, blackout_ms)| (system, sample(total_ms, blackout_ms)));
         let all = compare("idle", &samples, &["tcp", "tls"]);
-        assert_eq!(all.len(), 5 * 2);
+        assert_eq!(all.len(), 6 * 2);
         let ratio = |metric, peer| all.iter().find(|it| (it.metric, it.peer_name) == (metric, peer)).unwrap().ratio();
         assert!((ratio(TOTAL, "tcp") - 1.0).abs() < 1e-9);
         assert!((ratio(BLACKOUT, "tls") - 0.5).abs() < 1e-9);

@@ -70,7 +70,9 @@ pub(crate) enum BenchedDiskMoveSystem {
     Pollux,
     /// QEMU's `blockdev-mirror` to a `qemu-nbd` over plain TCP, in its default background mode.
     QemuMirror,
-    /// The same with `copy-mode=write-blocking`: what is written meanwhile goes to both at once, as with Pollux.
+    /// The same over TLS.
+    QemuMirrorTls,
+    /// The first with `copy-mode=write-blocking`: what is written meanwhile goes to both at once, as with Pollux.
     QemuMirrorBlocking,
     /// No migration: a guest in plain QEMU, while a program writes as much to another file. Runs only if named with
     /// `--system`.
@@ -78,13 +80,14 @@ pub(crate) enum BenchedDiskMoveSystem {
 }
 
 impl BenchedDiskMoveSystem {
-    const ALL: [Self; 3] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorBlocking];
-    const PEERS: [Self; 3] = [Self::QemuMirror, Self::QemuMirrorBlocking, Self::Neighbour];
+    const ALL: [Self; 4] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorTls, Self::QemuMirrorBlocking];
+    const PEERS: [Self; 4] = [Self::QemuMirror, Self::QemuMirrorTls, Self::QemuMirrorBlocking, Self::Neighbour];
 
     fn name(self) -> &'static str {
         match self {
             Self::Pollux => POLLUX,
             Self::QemuMirror => "qemu-mirror",
+            Self::QemuMirrorTls => "qemu-mirror-tls",
             Self::QemuMirrorBlocking => "qemu-mirror-blocking",
             Self::Neighbour => "neighbour",
         }
@@ -112,7 +115,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> 
     image::create(&image, options.size * MIB).context("cannot create the image")?;
     crate::vm_with_volume::create_pools(testbed, [&testbed.source, &testbed.target])?;
     let systems = if options.systems.is_empty() { BenchedDiskMoveSystem::ALL.as_slice() } else { &options.systems };
-    let qemu = |copy_mode| QemuStorageBenchVm::start(testbed, &image, copy_mode);
+    let qemu = |copy_mode| QemuStorageBenchVm::start(testbed, &image, copy_mode, false);
     let mut samples = Vec::new();
     for run in 1..=options.runs {
         for system in systems {
@@ -122,6 +125,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> 
                     Box::new(pollux_volume_move::PolluxStorageBenchVm::start(testbed, &image, options.bandwidth_mb)?)
                 }
                 BenchedDiskMoveSystem::QemuMirror => Box::new(qemu("background")?),
+                BenchedDiskMoveSystem::QemuMirrorTls => Box::new(QemuStorageBenchVm::start(testbed, &image, "background", true)?),
                 BenchedDiskMoveSystem::QemuMirrorBlocking => Box::new(qemu("write-blocking")?),
                 BenchedDiskMoveSystem::Neighbour => Box::new(NoisyNeighbour {
                     guest: Box::new(qemu("background")?),

@@ -23,6 +23,7 @@
 //! | `DISKFLUSH` | `OK <sum>` | flushes, and returns the sum of the blocks' numbers, which never decreases |
 //! | `DISKFLUSH each` | `OK <n> <n> ...` | the same, per block; from then on every write is flushed |
 //! | `DISKADOPT /dev/vdX <blocks>` | `OK <sum>` | after a boot: checks that every block is intact, and accepts it |
+//! | `DISKBENCH /dev/vdX read\|write <bytes> <depth> <ms>` | `OK <requests>` | direct I/O at full speed in the first 64 MiB |
 //! | `FLOOD udp\|tcp <address:port> <bytes> <seconds>` | `OK <writes>` | sends writes of that size at full speed |
 //! | `TIME` | `OK <milliseconds>` | the guest's Unix time |
 //! | `NET` | `OK <packets> <bytes> <packets> <bytes>` | received and sent by the NIC since boot |
@@ -55,6 +56,7 @@
 //!
 //! The ACPI power button, reported through the event devices, acts like `POWEROFF`.
 
+mod disk_benchmark;
 mod disk_workload;
 mod memory_workload;
 mod power;

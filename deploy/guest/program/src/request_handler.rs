@@ -117,6 +117,11 @@ impl TestGuestService {
             ["DISKFLUSH"] => self.disk.flush_sum(),
             ["DISKFLUSH", "each"] => self.disk.flush_each(),
             ["DISKADOPT", device, blocks] => self.disk.adopt(device, number(blocks)?),
+            ["DISKBENCH", device, kind @ ("read" | "write"), bytes, depth, ms] => {
+                let time = Duration::from_millis(number(ms)? as u64);
+                let requests = crate::disk_benchmark::run(device, *kind == "write", number(bytes)?, number(depth)?, time);
+                requests.map(|requests| format!("OK {requests}"))
+            }
             ["POWEROFF"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Off)),
             ["REBOOT"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Reboot)),
             ["PANIC"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Panic)),

@@ -1,6 +1,6 @@
 //! Certificates for QEMU's encrypted migration: an authority, and one certificate for each side.
 
-use std::{fs, path::Path};
+use std::{fs, path::{Path, PathBuf}};
 
 use anyhow::{Context, Result};
 use rcgen::{
@@ -9,10 +9,18 @@ use rcgen::{
 };
 
 /// The name that the source expects of the target.
-pub(super) const HOSTNAME: &str = "pollux-bench";
+pub(crate) const HOSTNAME: &str = "pollux-bench";
 
-/// Writes what QEMU's `tls-creds-x509` looks for into `dir`.
-pub(super) fn write(dir: &Path) -> Result<()> {
+/// A directory below `files` with what QEMU's `tls-creds-x509` looks for.
+pub(crate) fn directory(files: &Path) -> Result<PathBuf> {
+    let dir = files.join("tls");
+    if !dir.exists() {
+        write(&dir).context("cannot create certificates for QEMU")?;
+    }
+    Ok(dir)
+}
+
+fn write(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let authority_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut authority = CertificateParams::default();

@@ -1,6 +1,6 @@
 //! QEMU's native migration, set up as documented: one QEMU on each node, driven over QMP.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -49,9 +49,6 @@ impl<'a> QemuMigrationPair<'a> {
         case: MigrationCase,
         transport: QemuMigrationTransport,
     ) -> Result<Self> {
-        if transport == QemuMigrationTransport::MultifdTls && !credentials(testbed).exists() {
-            certificates::write(&credentials(testbed)).context("cannot create certificates for QEMU")?;
-        }
         create_tap(&testbed.source)?;
         create_tap(&testbed.target)?;
         let source = start_qemu(testbed, case, transport, QemuMigrationRole::Source)?;
@@ -102,7 +99,7 @@ fn start_qemu(
     transport: QemuMigrationTransport,
     role: QemuMigrationRole,
 ) -> Result<StandaloneQemuProcess> {
-    let keys = (transport == QemuMigrationTransport::MultifdTls).then(|| credentials(testbed));
+    let keys = (transport == QemuMigrationTransport::MultifdTls).then(|| certificates::directory(&testbed.files)).transpose()?;
     let machine = BenchQemuConfig { credentials: keys.as_deref(), ..BenchQemuConfig::plain(case.memory_mib(), role) };
     StandaloneQemuProcess::start(testbed, &machine, setup(transport, role))
 }
@@ -121,8 +118,4 @@ fn setup(transport: QemuMigrationTransport, role: QemuMigrationRole) -> Vec<(&'s
         }
     }
     vec![("migrate-set-capabilities", json!({ "capabilities": capabilities })), ("migrate-set-parameters", parameters)]
-}
-
-fn credentials(testbed: &BenchTestbed) -> PathBuf {
-    testbed.files.join("tls")
 }

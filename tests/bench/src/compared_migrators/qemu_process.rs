@@ -29,7 +29,7 @@ const STDERR_BYTES_MAX: usize = 2000;
 
 /// A running QEMU, killed on drop.
 pub(crate) struct StandaloneQemuProcess {
-    _child: ChildGuard,
+    child: ChildGuard,
     pub(crate) qmp: QmpClient,
     error_log: PathBuf,
 }
@@ -79,12 +79,16 @@ impl StandaloneQemuProcess {
             })
         });
         match connected {
-            Ok(qmp) => Ok(Self { _child: child, qmp, error_log }),
+            Ok(qmp) => Ok(Self { child, qmp, error_log }),
             Err(error) => {
                 drop(child);
                 Err(error.context(format!("cannot control the QEMU on {}{}", host.name(), tail(&error_log))))
             }
         }
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.0.id()
     }
 
     pub(crate) async fn execute(&self, command: &'static str, arguments: Value) -> Result<Value> {

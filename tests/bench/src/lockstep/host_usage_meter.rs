@@ -4,7 +4,7 @@ use std::{fs, time::Instant};
 
 use anyhow::{Context, Result};
 
-use crate::{testbed::BenchTestbed, vm_with_volume::NAME};
+use crate::{cpu_time, testbed::BenchTestbed, vm_with_volume::NAME};
 
 /// KVM's count of page faults in all guests since boot. Needs debugfs.
 const FAULTS: &str = "/sys/kernel/debug/kvm/pf_taken";
@@ -38,8 +38,7 @@ impl HostCounters {
             BenchTestbed::run_on(&testbed.source, &["ip", "-json", "-statistics", "link", "show", "cluster0"])?;
         let output: serde_json::Value = serde_json::from_str(&output)?;
         let sent_bytes = output[0]["stats64"]["tx"]["bytes"].as_u64().context("`ip` reports no statistics")?;
-        let stat = fs::read_to_string("/proc/stat").context("/proc/stat")?;
-        let (busy, ticks) = cpu_ticks(&stat).context("/proc/stat has no CPU times")?;
+        let (busy, ticks) = cpu_time::ticks()?;
         let faults = fs::read_to_string(FAULTS).ok().and_then(|count| count.trim().parse().ok());
         Ok(Self { at: Instant::now(), busy, ticks, sent_bytes, faults })
     }
@@ -67,23 +66,4 @@ impl HostCounters {
 pub(crate) fn epoch_stat(testbed: &BenchTestbed, figure: &str) -> Result<Option<f64>> {
     let vm = testbed.pollux(&["vm", "show", NAME])?;
     Ok(vm["secondary"]["cost"][figure].as_f64().filter(|figure| *figure > 0.0))
-}
-
-/// Busy ticks, and all, of the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
-fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
-    let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
-    let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;
-    let (all, idle) = (ticks.iter().sum::<u64>(), ticks.get(3)? + ticks.get(4)?);
-    Some((all - idle, all))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn iowait_counts_as_idle() {
-        assert_eq!(cpu_ticks("cpu  10 1 5 80 4 0 0 0 0 0\ncpu0 10 1 5 80 4 0 0 0 0 0\n"), Some((16, 100)));
-        assert_eq!(cpu_ticks("intr 5"), None);
-    }
 }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::BenchDiskMigrator;
 use crate::{
     compared_migrators::{
+        certificates,
         qemu_command_line::{BenchQemuConfig, BenchQemuDisk, DISK, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
     },
@@ -35,12 +36,13 @@ pub(super) struct QemuStorageBenchVm<'a> {
     testbed: &'a BenchTestbed,
     qemu: StandaloneQemuProcess,
     copy_mode: &'static str,
+    tls: bool,
     target: ChildGuard,
     files: [PathBuf; 2],
 }
 
 impl<'a> QemuStorageBenchVm<'a> {
-    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, copy_mode: &'static str) -> Result<Self> {
+    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, copy_mode: &'static str, tls: bool) -> Result<Self> {
         let files = ["here", "there"].map(|name| testbed.files.join(name));
         // A copy with the same holes.
         let copied = Command::new("cp").args(["--sparse=always", "--"]).args([image, &files[0]]).status()?;
@@ -48,24 +50,29 @@ impl<'a> QemuStorageBenchVm<'a> {
         let remote = File::create(&files[1])?;
         remote.set_len(image.metadata()?.len())?;
         File::open(&files[0])?.sync_all()?;
-        let target = serve(testbed, &files[1])?;
+        let keys = tls.then(|| certificates::directory(&testbed.files)).transpose()?;
+        let target = serve(testbed, &files[1], keys.as_deref())?;
         create_tap(&testbed.source)?;
         let machine = BenchQemuConfig {
+            credentials: keys.as_deref(),
             disk: Some(BenchQemuDisk::File(&files[0])),
             ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
         };
         let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
-        Ok(Self { testbed, qemu, copy_mode, target, files })
+        Ok(Self { testbed, qemu, copy_mode, tls, target, files })
     }
 
     async fn run_mirror(&self) -> Result<Duration> {
         let started = Instant::now();
         let host = node_address(&self.testbed.target)?;
         // The file there is new: what is not written reads as zeros already.
-        let remote = json!({
+        let mut remote = json!({
             "driver": "nbd", "node-name": "there", "discard": "unmap", "detect-zeroes": "unmap",
             "server": { "type": "inet", "host": host, "port": PORT.to_string() },
         });
+        if self.tls {
+            (remote["tls-creds"], remote["tls-hostname"]) = ("tls".into(), certificates::HOSTNAME.into());
+        }
         self.qemu.execute("blockdev-add", remote).await?;
         let job = json!({
             "job-id": JOB, "device": DISK, "target": "there", "sync": "full", "copy-mode": self.copy_mode,
@@ -128,11 +135,13 @@ impl BenchDiskMigrator for QemuStorageBenchVm<'_> {
     }
 }
 
-fn serve(testbed: &BenchTestbed, file: &Path) -> Result<ChildGuard> {
+fn serve(testbed: &BenchTestbed, file: &Path, keys: Option<&Path>) -> Result<ChildGuard> {
     let (host, port) = (node_address(&testbed.target)?, PORT.to_string());
     let path = file.to_string_lossy();
     let mut argv = vec!["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--discard=unmap"];
     argv.extend(["--shared=4", "--bind", &host, "--port", &port, &path]);
+    let credentials = keys.map(|dir| format!("tls-creds-x509,id=tls,dir={},endpoint=server", dir.display()));
+    argv.extend(credentials.iter().flat_map(|object| ["--object", object, "--tls-creds", "tls"]));
     let listens = || Ok(testbed.source.in_netns(|| TcpStream::connect((&*host, PORT)).is_ok())?);
     disk_server::start("qemu-nbd", testbed.target.command(&argv), listens)
 }

@@ -10,6 +10,9 @@ use crate::comparison::{self, BenchMetric, CompetitorComparison, SystemSample};
 const CASE: &str = "quarter-full";
 /// Longest that the guest may wait for its disk, in milliseconds (docs/performance.md).
 const STALL_MS_MAX: f64 = 50.0;
+/// The total time aimed at, relative to each peer.
+const TOTAL_RATIOS_MAX: [(BenchedDiskMoveSystem, f64); 2] =
+    [(BenchedDiskMoveSystem::QemuMirror, 1.3), (BenchedDiskMoveSystem::QemuMirrorTls, 0.8)];
 
 /// The measurements of one storage migration.
 #[derive(Debug, Clone, Copy)]
@@ -24,13 +27,14 @@ pub(crate) struct StorageMoveSample {
     pub(super) longest_ms: u64,
 }
 
+const TOTAL: BenchMetric = BenchMetric { name: "total_s", digits: 2 };
 /// The guest's longest disk request.
 const LONGEST: BenchMetric = BenchMetric { name: "longest_ms", digits: 0 };
 
 impl StorageMoveSample {
     pub(super) fn values(&self) -> Vec<(BenchMetric, f64)> {
         vec![
-            (BenchMetric { name: "total_s", digits: 2 }, self.total.as_secs_f64()),
+            (TOTAL, self.total.as_secs_f64()),
             (BenchMetric { name: "equal_s", digits: 2 }, self.synced.as_secs_f64()),
             (BenchMetric { name: "wire_bytes", digits: 0 }, self.wire_bytes as f64),
             (BenchMetric { name: "write_p99_us", digits: 0 }, self.p99_us as f64),
@@ -68,14 +72,18 @@ pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
     lines.join("\n")
 }
 
-/// The guest sees no stall above what is allowed.
+/// A line for each target, as far as it was measured.
 pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
     let ours = comparisons.iter().find(|it| it.metric == LONGEST).map(|it| it.pollux);
     let judge = |MedianAndRange { median, most, .. }: MedianAndRange| {
         let met = if most <= STALL_MS_MAX { "met   " } else { "MISSED" };
         format!("{met}  {CASE} longest_ms {median:.0}, at most {most:.0}; {STALL_MS_MAX:.0} is allowed")
     };
-    ours.map(judge).into_iter().collect()
+    let totals = TOTAL_RATIOS_MAX.into_iter().filter_map(|(peer, most)| {
+        let it = comparisons.iter().find(|it| (it.metric, it.peer_name) == (TOTAL, peer.name()))?;
+        Some(crate::migration_report::verdict(it, it.ratio() <= most, &format!("at most {most:.1}")))
+    });
+    ours.map(judge).into_iter().chain(totals).collect()
 }
 
 #[cfg(test)]
