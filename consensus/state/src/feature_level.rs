@@ -143,7 +143,11 @@ impl Command {
             )
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
-            Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_LEVEL_6 || spec.rng || spec.vmgenid || !spec.limits.is_empty() => LARGE_GUESTS_SINCE,
+            Self::CreateVm { spec, .. }
+                if spec.cpu.len() > CPU_MAX_LEVEL_6 || spec.rng || spec.vmgenid || !spec.limits.is_empty() =>
+            {
+                LARGE_GUESTS_SINCE
+            }
             Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
             Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,
             Self::CreateVm { spec, .. } if spec.tpm().is_some() || spec.secure_boot || spec.windows => WINDOWS_SINCE,

@@ -199,8 +199,8 @@ pub struct VmSpecChange {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vmgenid: Option<bool>,
     /// Changes to [`VmSpec::limits`]. They take effect immediately.
-    #[serde(skip_serializing_if = "VmLimits::is_empty")]
-    pub limits: VmLimits,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Box<VmLimits>>,
     /// New affinity rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Box<AffinityRules>>,
@@ -335,7 +335,7 @@ impl VmSpec {
             windows: windows.unwrap_or(self.windows),
             rng: rng.unwrap_or(self.rng),
             vmgenid: vmgenid.unwrap_or(self.vmgenid),
-            limits: self.limits.with_change(limits),
+            limits: self.limits.with_change(*limits.unwrap_or_default()),
         };
         with.assign_ports()
     }

@@ -60,7 +60,10 @@ impl VmLimits {
         ];
         for (field, limit, range, unit) in all {
             if let Some(limit) = limit.filter(|limit| !range.contains(limit)) {
-                return Err(Refusal::invalid(field, format!("{limit}{unit}; give {} to {}", range.start(), range.end())));
+                return Err(Refusal::invalid(
+                    field,
+                    format!("{limit}{unit}; give {} to {}", range.start(), range.end()),
+                ));
             }
         }
         Ok(())

@@ -76,7 +76,8 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &DeviceBenchOptions) -> Resul
             }
         }
         let median = |all: &[[f64; 3]], at: usize| median(all.iter().map(|values| values[at]));
-        let row = |(at, metric)| Some(BenchRow::new(case, metric, median(&with, at)?, median(&without, at)?, "without"));
+        let row =
+            |(at, metric)| Some(BenchRow::new(case, metric, median(&with, at)?, median(&without, at)?, "without"));
         rows.extend(METRICS.into_iter().enumerate().filter_map(row));
     }
     vm.destroy()?;

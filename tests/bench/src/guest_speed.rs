@@ -88,10 +88,12 @@ fn measure(testbed: &BenchTestbed, qemu: u32, seconds: u32) -> Result<BootSample
     // Allocates the disk's blocks, and lets QEMU translate the guest's code.
     request("DISKBENCH /dev/vda write 1048576 1 1000")?;
     thread::sleep(SETTLE_TIME);
-    let huge = huge_percent(&fs::read_to_string(format!("/proc/{qemu}/smaps"))?).context("QEMU maps no guest memory")?;
+    let huge =
+        huge_percent(&fs::read_to_string(format!("/proc/{qemu}/smaps"))?).context("QEMU maps no guest memory")?;
     let mut sample = vec![("memory", vec![(HUGE, huge)])];
     for (case, requests) in DISK_CASES {
-        let (reply, cpu_s) = cpu_time::measure(|| request(&format!("DISKBENCH /dev/vda {requests} {}", seconds * 1000)))?;
+        let (reply, cpu_s) =
+            cpu_time::measure(|| request(&format!("DISKBENCH /dev/vda {requests} {}", seconds * 1000)))?;
         let count: f64 = reply.trim_start_matches("OK ").parse()?;
         sample.push((case, vec![(IOPS, count / f64::from(seconds)), (CPU, cpu_s * 1e6 / count)]));
     }

@@ -50,8 +50,14 @@ mod tests {
 
     fn sample(total_ms: u64, blackout_ms: f64) -> Vec<(BenchMetric, f64)> {
         let total = Duration::from_millis(total_ms);
-        let sample =
-            MigrationBenchSample { total, wire_bytes: 1000, wire_busy: total / 2, blackout_ms, pause_ms: 10.0, cpu_s: 1.0 };
+        let sample = MigrationBenchSample {
+            total,
+            wire_bytes: 1000,
+            wire_busy: total / 2,
+            blackout_ms,
+            pause_ms: 10.0,
+            cpu_s: 1.0,
+        };
         sample.values(MigrationCase::Idle)
     }
 

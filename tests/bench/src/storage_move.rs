@@ -125,7 +125,9 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> 
                     Box::new(pollux_volume_move::PolluxStorageBenchVm::start(testbed, &image, options.bandwidth_mb)?)
                 }
                 BenchedDiskMoveSystem::QemuMirror => Box::new(qemu("background")?),
-                BenchedDiskMoveSystem::QemuMirrorTls => Box::new(QemuStorageBenchVm::start(testbed, &image, "background", true)?),
+                BenchedDiskMoveSystem::QemuMirrorTls => {
+                    Box::new(QemuStorageBenchVm::start(testbed, &image, "background", true)?)
+                }
                 BenchedDiskMoveSystem::QemuMirrorBlocking => Box::new(qemu("write-blocking")?),
                 BenchedDiskMoveSystem::Neighbour => Box::new(NoisyNeighbour {
                     guest: Box::new(qemu("background")?),

@@ -7,10 +7,12 @@ use pollux_system_tests::{SETTLE, TestCluster, exit, wait_for, wait_until};
 /// The share of the guest's mapped memory that is in huge pages, in percent.
 fn huge_percent(cluster: &TestCluster, node: &str) -> u64 {
     let rollup = fs::read_to_string(format!("/proc/{}/smaps_rollup", cluster.qemu_pid(node))).unwrap();
-    let kib = |name| rollup.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok());
+    let kib =
+        |name| rollup.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok());
     // The proportional size would be halved where the daemon maps the memory too.
     let status = fs::read_to_string(format!("/proc/{}/status", cluster.qemu_pid(node))).unwrap();
-    let mapped = status.lines().find_map(|line| line.strip_prefix("RssShmem:")?.split_whitespace().next()?.parse::<u64>().ok());
+    let mapped =
+        status.lines().find_map(|line| line.strip_prefix("RssShmem:")?.split_whitespace().next()?.parse::<u64>().ok());
     100 * kib("ShmemPmdMapped:").unwrap() / mapped.unwrap().max(1)
 }
 

@@ -25,7 +25,8 @@ fn kvm_guest_migrates_and_has_huge_pages() {
     under_kvm(|| {
         let cluster = TestCluster::start(2);
         let (guest, boot) = cluster.boot_vm("n1");
-        let cpu = guest.shell("grep -m 1 flags /proc/cpuinfo; cat /sys/devices/system/clocksource/*/available_clocksource");
+        let cpu =
+            guest.shell("grep -m 1 flags /proc/cpuinfo; cat /sys/devices/system/clocksource/*/available_clocksource");
         assert!(["smep", "erms", "kvm-clock"].iter().all(|word| cpu.contains(word)), "{cpu}");
         guest.request("FILL 8 random");
         guest.request("DIRTY 8 1");
@@ -89,7 +90,8 @@ fn kvm_guest_survives_snapshot_throttle_and_reboot() {
 
         guest.request("FILL 16 random");
         guest.request("DIRTY 16 4000");
-        let migration = cluster.run("n2", "vm migrate web --to n2 --bandwidth 10MB --allow-throttle --max-blackout 600ms");
+        let migration =
+            cluster.run("n2", "vm migrate web --to n2 --bandwidth 10MB --allow-throttle --max-blackout 600ms");
         let report = migration.code(exit::OK).value::<OperationResultJson>().report.unwrap();
         assert!(report.throttle_percent > 0, "it would not have converged otherwise: {report:?}");
         guest.request("DIRTY 16 1");

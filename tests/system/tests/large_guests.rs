@@ -30,7 +30,10 @@ fn limits_apply_at_once_and_follow_the_vm() {
     pollux("vm set web --iops 3").assert_refused(exit::USAGE, &["iops", "give 10 to"]);
 
     let vm: Value = pollux("vm set web --iops 20 --net-bandwidth 1Mbit --cpu-weight 50").json();
-    assert_eq!((&vm["limits"], &vm["next"]), (&json!({ "iops": 20, "net_bytes_per_s": 125_000, "cpu_weight": 50 }), &Value::Null));
+    assert_eq!(
+        (&vm["limits"], &vm["next"]),
+        (&json!({ "iops": 20, "net_bytes_per_s": 125_000, "cpu_weight": 50 }), &Value::Null)
+    );
     // A limit sets a minimum duration, however fast the machine is.
     wait_until("the IOPS limit", || read_ms(&guest, "vda"), |ms| *ms > 2_500);
 
@@ -105,7 +108,9 @@ fn generation_id_changes_with_a_rollback_and_never_in_a_failover() {
     cluster.wait_settled("n3");
     assert_eq!((guest.boot_id(), in_qemu("n1")), (boot, first.clone()));
 
-    for (lines, is_same) in [(&["vm stop web --force"][..], true), (&["vm stop web --force", "snapshot rollback web monday --yes"], false)] {
+    for (lines, is_same) in
+        [(&["vm stop web --force"][..], true), (&["vm stop web --force", "snapshot rollback web monday --yes"], false)]
+    {
         lines.iter().for_each(|line| drop(pollux(line)));
         pollux("vm start web --wait");
         assert_eq!(in_qemu("n1") == first, is_same, "after {lines:?}");

@@ -98,7 +98,10 @@ fn tpm_state_survives_failovers_in_lockstep() {
         tpm::write(&guest, value);
         fail_over();
         cluster.wait_running_on(owner);
-        assert_eq!((guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest)), (boot.clone(), Some(value), measured));
+        assert_eq!(
+            (guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest)),
+            (boot.clone(), Some(value), measured)
+        );
     }
 
     // The volume has the state that the guest continued with.

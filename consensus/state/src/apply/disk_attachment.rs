@@ -45,7 +45,8 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_volume_count(&self, spec: &VmSpec) -> Result<(), Refusal> {
         let count = spec.disks.len();
         if count > DISKS_MAX_LEVEL_6 && self.state.level < LARGE_GUESTS_SINCE {
-            let why = format!("{count} of them; until all nodes are upgraded, a VM has at most {DISKS_MAX_LEVEL_6} volumes");
+            let why =
+                format!("{count} of them; until all nodes are upgraded, a VM has at most {DISKS_MAX_LEVEL_6} volumes");
             return Err(Refusal::invalid("disks", why));
         }
         Ok(())

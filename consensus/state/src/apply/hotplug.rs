@@ -48,7 +48,9 @@ impl LogEntryApplier<'_> {
         self.check_volume_count(&with)?;
         if vm.phase.owner().is_some() && with.disk_slot_count() != vm.spec.disk_slot_count() {
             let ports = vm.spec.disk_slot_count();
-            let reason = format!("all of its {ports} disk ports are in use; attach the volume while {name} is stopped, which adds more ports");
+            let reason = format!(
+                "all of its {ports} disk ports are in use; attach the volume while {name} is stopped, which adds more ports"
+            );
             return Err(Refusal::wrong_phase(vm, reason));
         }
         if let Some(secondary) = vm.owner_and_secondary().1

@@ -24,7 +24,8 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
         let (name, autostart, priority) = (change.name.clone(), change.autostart, change.priority);
-        let immediate = VmSpecChange { name, autostart, priority, limits: change.limits, ..VmSpecChange::default() };
+        let immediate =
+            VmSpecChange { name, autostart, priority, limits: change.limits.clone(), ..VmSpecChange::default() };
         let now = vm.spec.with_change(immediate);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         next.validate()?;
@@ -32,10 +33,12 @@ impl LogEntryApplier<'_> {
         let protection = change.protection.filter(|protection| *protection != vm.protection);
         if let Some(protection) = protection {
             self.state.check_protection(&next, protection)?;
-        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() && self.state.level < LOCKSTEP_TPM_SINCE {
+        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() && self.state.level < LOCKSTEP_TPM_SINCE
+        {
             let name = &vm.spec.name;
-            let reason =
-                format!("lockstep cannot protect a VM with a TPM until all nodes are upgraded; run `pollux vm protect {name} restart` first");
+            let reason = format!(
+                "lockstep cannot protect a VM with a TPM until all nodes are upgraded; run `pollux vm protect {name} restart` first"
+            );
             return Err(Refusal::invalid("tpm", reason));
         }
         if let Some(placement) = &change.placement {

@@ -8,8 +8,8 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
-        VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
+        FAILOVERS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE,
+        SUCCESSORS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
@@ -372,8 +372,14 @@ impl VmCommand {
             {
                 REVISIONS_SINCE
             }
-            Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEVEL_6) => LARGE_GUESTS_SINCE,
-            Self::ChangeVm { change, .. } if change.rng == Some(true) || change.vmgenid == Some(true) || !change.limits.is_empty() => LARGE_GUESTS_SINCE,
+            Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEVEL_6) => {
+                LARGE_GUESTS_SINCE
+            }
+            Self::ChangeVm { change, .. }
+                if change.rng == Some(true) || change.vmgenid == Some(true) || change.limits.is_some() =>
+            {
+                LARGE_GUESTS_SINCE
+            }
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

@@ -198,7 +198,13 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let expected = VmSpec { uuid, ..expected };
     let requested = matches!(&proposal.command, Command::Vm(VmCommand::ChangeVm { vm, .. }) if *vm == old.id);
     let VmSpec { name, autostart, priority, limits, disks, nics, ports, .. } = &new.spec;
-    let named = || VmSpec { name: name.clone(), autostart: *autostart, priority: *priority, limits: *limits, ..old.spec.clone() };
+    let named = || VmSpec {
+        name: name.clone(),
+        autostart: *autostart,
+        priority: *priority,
+        limits: *limits,
+        ..old.spec.clone()
+    };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
         && match old.phase {
             Running { owner } => {

@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::libc;
+
 /// The part of the disk that is used, and the alignment of direct I/O, in bytes.
 const AREA_BYTES: usize = 64 << 20;
 const ALIGNMENT: usize = 4096;
@@ -28,14 +30,19 @@ pub(crate) fn run(device: &str, writes: bool, bytes: usize, depth: usize, time: 
             // An odd stride visits every block.
             block = (block + 7919) % (AREA_BYTES / bytes);
             let offset = (block * bytes) as u64;
-            if writes { file.write_all_at(buffer, offset)? } else { file.read_exact_at(buffer, offset)? }
+            if writes {
+                file.write_all_at(buffer, offset)?
+            } else {
+                file.read_exact_at(buffer, offset)?
+            }
             count += 1;
         }
         Ok(count)
     };
     thread::scope(|scope| {
         let threads: Vec<_> = (0..depth).map(|number| scope.spawn(move || requests(number * 503))).collect();
-        let counts = threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("panicked"))));
+        let counts =
+            threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("panicked"))));
         counts.sum::<io::Result<u64>>().map_err(|error| format!("{device}: {error}"))
     })
 }

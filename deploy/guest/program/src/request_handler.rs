@@ -119,7 +119,8 @@ impl TestGuestService {
             ["DISKADOPT", device, blocks] => self.disk.adopt(device, number(blocks)?),
             ["DISKBENCH", device, kind @ ("read" | "write"), bytes, depth, ms] => {
                 let time = Duration::from_millis(number(ms)? as u64);
-                let requests = crate::disk_benchmark::run(device, *kind == "write", number(bytes)?, number(depth)?, time);
+                let requests =
+                    crate::disk_benchmark::run(device, *kind == "write", number(bytes)?, number(depth)?, time);
                 requests.map(|requests| format!("OK {requests}"))
             }
             ["POWEROFF"] => return Ok(TestGuestResponse::Power(TestGuestPowerAction::Off)),

@@ -719,7 +719,8 @@ impl VmActor {
         self.machine += 1;
         let (events, reports) = mpsc::channel(GUEST_EVENTS_MAX);
         let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::feature_level::OFFLOADS_SINCE;
-        let request = Box::new(GuestLaunchRequest { vm: self.vm, spec, generation, generation_id: None, from, offloads, events });
+        let request =
+            Box::new(GuestLaunchRequest { vm: self.vm, spec, generation, generation_id: None, from, offloads, events });
         self.worker.queue(HypervisorJob::Launch { number: self.machine, devices, request, reports }).await;
     }
 

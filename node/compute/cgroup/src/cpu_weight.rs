@@ -52,6 +52,7 @@ mod tests {
     use std::{
         fs,
         io::{BufRead as _, BufReader},
+        path::Path,
         process::{Command, Stdio},
     };
 

@@ -5,7 +5,11 @@
 #![allow(unsafe_code)]
 
 use core::ffi::c_void;
-use std::{mem::offset_of, os::fd::{AsRawFd, BorrowedFd}, ptr::NonNull};
+use std::{
+    mem::offset_of,
+    os::fd::{AsRawFd, BorrowedFd},
+    ptr::NonNull,
+};
 
 use nix::libc;
 use rustix::{
@@ -181,7 +185,8 @@ pub(crate) fn collapse(pidfd: BorrowedFd<'_>, start: u64, length: usize) -> std:
     let range = libc::iovec { iov_base: start as *mut c_void, iov_len: length };
     let (pidfd, count, flags): (libc::c_long, libc::c_long, libc::c_long) = (pidfd.as_raw_fd().into(), 1, 0);
     // SAFETY: the kernel only reads the one `iovec`, and this advice changes no byte of the range.
-    let result = unsafe { libc::syscall(libc::SYS_process_madvise, pidfd, &raw const range, count, MADV_COLLAPSE, flags) };
+    let result =
+        unsafe { libc::syscall(libc::SYS_process_madvise, pidfd, &raw const range, count, MADV_COLLAPSE, flags) };
     if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }
 

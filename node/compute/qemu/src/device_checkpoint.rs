@@ -27,8 +27,13 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
-    DeviceStateSaveError, QemuMachine, QmpError, RamBlockError, device_state::STATE_TIMEOUT, machine_config::MEMORY_ID,
-    qmp::PendingQmpReply, ram_block_addresses::{self, RamBlock}, ram_section::{RamSection, put_page}, virtio_init_detection,
+    DeviceStateSaveError, QemuMachine, QmpError, RamBlockError,
+    device_state::STATE_TIMEOUT,
+    machine_config::MEMORY_ID,
+    qmp::PendingQmpReply,
+    ram_block_addresses::{self, RamBlock},
+    ram_section::{RamSection, put_page},
+    virtio_init_detection,
 };
 
 /// QEMU's command for the devices alone.
@@ -284,14 +289,16 @@ impl QemuMachine {
         if ram_blocks.iter().map(|block| block.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(DeviceCheckpointError::BlocksTooLarge);
         }
-        let is_volatile = |block: &mut RamBlock| pages_end.is_some() && block.bytes == PAGE_BYTES && block.name.contains(SYNIC);
+        let is_volatile =
+            |block: &mut RamBlock| pages_end.is_some() && block.bytes == PAGE_BYTES && block.name.contains(SYNIC);
         let volatile = ram_blocks.extract_if(.., is_volatile).collect();
         let blocks =
             ram_blocks.into_iter().map(|block| DeviceRamBlockBaseline::read(&memory, block.address, block.bytes));
         let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
         let devices = self.save_devices_fresh(file).await?;
         let beginning = beginning(full, &devices).ok_or(DeviceCheckpointError::Format)?;
-        let volatile_at = Some(pages_end.unwrap_or(beginning)).filter(|at| *at <= beginning).ok_or(DeviceCheckpointError::Format)?;
+        let volatile_at =
+            Some(pages_end.unwrap_or(beginning)).filter(|at| *at <= beginning).ok_or(DeviceCheckpointError::Format)?;
         Ok(CachedDeviceStatePrefix { memory, blocks, prefix: full.slice(..beginning), volatile, volatile_at })
     }
 

@@ -41,7 +41,8 @@ mod tests {
 
     #[test]
     fn debians_descriptors_name_its_two_firmwares() {
-        let variables = |secure_boot| find(Path::new(DESCRIPTORS), secure_boot).expect("the package ovmf is installed").1;
+        let variables =
+            |secure_boot| find(Path::new(DESCRIPTORS), secure_boot).expect("the package ovmf is installed").1;
         assert!(variables(false).ends_with("OVMF_VARS_4M.fd") && variables(true).ends_with("OVMF_VARS_4M.ms.fd"));
     }
 

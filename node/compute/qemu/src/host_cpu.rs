@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn zen_1_gets_only_the_flags_that_kvm_has() {
-        let zen = parse(&INTEL.replace("GenuineIntel", "AuthenticAMD"), "ibpb virt-ssbd smep arch-capabilities").unwrap();
+        let zen =
+            parse(&INTEL.replace("GenuineIntel", "AuthenticAMD"), "ibpb virt-ssbd smep arch-capabilities").unwrap();
         assert_eq!((zen.mitigations, zen.features), (vec!["ibpb", "virt-ssbd"], vec!["smep"]));
     }
 }

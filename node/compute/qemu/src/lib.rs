@@ -51,7 +51,9 @@ mod virtio_init_detection;
 mod vnc_connection;
 
 pub use boot_files::BootSource;
-pub use capabilities::{MissingQemuCapability, QemuHardware, QemuProbeError, available_hardware, known_virtio_options, missing_capabilities};
+pub use capabilities::{
+    MissingQemuCapability, QemuHardware, QemuProbeError, available_hardware, known_virtio_options, missing_capabilities,
+};
 pub use child_process::{ChildProcess, DirtyTrackingHandles, QemuExitStatus, QemuProcessExit, STDERR_TAIL_BYTES};
 pub use console::{CONSOLE_RING_BYTES, SerialConsole};
 pub use device_checkpoint::DeviceCheckpointError;

@@ -10,7 +10,8 @@ use toml::de::{DeTable, DeValue};
 
 use crate::{
     CreateNic, CreateVm, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmLimits, VmPlacementPriority,
-    size::{ByteSizeParseError, memory_mib, rate}, vm_spec::is_default,
+    size::{ByteSizeParseError, memory_mib, rate},
+    vm_spec::is_default,
 };
 
 /// Largest file read, in bytes.

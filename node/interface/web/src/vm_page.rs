@@ -7,7 +7,10 @@ use pollux_api::{
 };
 use pollux_display::{
     units::{bytes, mib},
-    vm::{describe_nic, describe_limits, lockstep_overhead, pending_changes, protection, status_reason, time_in_state, unprotected},
+    vm::{
+        describe_limits, describe_nic, lockstep_overhead, pending_changes, protection, status_reason, time_in_state,
+        unprotected,
+    },
 };
 
 use crate::{

@@ -189,7 +189,9 @@ impl NodeStorage {
                 handle.set_background_copy(is_rebuilding).await;
             }
             early.take_if(|early| !early.is_valid_for(it));
-            if let (None, Some(moving), Some(StorageMigrationStage::Copying)) = (&early, it.moving, it.migration_stage()) {
+            if let (None, Some(moving), Some(StorageMigrationStage::Copying)) =
+                (&early, it.moving, it.migration_stage())
+            {
                 early = Some(self.compare_behind_copy(it, moving, &handle));
             }
             match (it.moving, it.migration_stage()) {
@@ -227,7 +229,12 @@ impl NodeStorage {
         }
     }
 
-    fn compare_behind_copy(&self, it: &Volume, moving: StorageMigration, handle: &VolumeHandle) -> ComparisonBehindCopy {
+    fn compare_behind_copy(
+        &self,
+        it: &Volume,
+        moving: StorageMigration,
+        handle: &VolumeHandle,
+    ) -> ComparisonBehindCopy {
         let (mut sender, result) = oneshot::channel();
         let (this, handle, id, authority) = (self.clone(), handle.clone(), it.id, it.authority);
         self.spawn(async move {

@@ -1,6 +1,9 @@
 //! Certificates for QEMU's encrypted migration: an authority, and one certificate for each side.
 
-use std::{fs, path::{Path, PathBuf}};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result};
 use rcgen::{

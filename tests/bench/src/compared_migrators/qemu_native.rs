@@ -99,7 +99,9 @@ fn start_qemu(
     transport: QemuMigrationTransport,
     role: QemuMigrationRole,
 ) -> Result<StandaloneQemuProcess> {
-    let keys = (transport == QemuMigrationTransport::MultifdTls).then(|| certificates::directory(&testbed.files)).transpose()?;
+    let keys = (transport == QemuMigrationTransport::MultifdTls)
+        .then(|| certificates::directory(&testbed.files))
+        .transpose()?;
     let machine = BenchQemuConfig { credentials: keys.as_deref(), ..BenchQemuConfig::plain(case.memory_mib(), role) };
     StandaloneQemuProcess::start(testbed, &machine, setup(transport, role))
 }

@@ -49,7 +49,10 @@ impl SharedDirtyTracker {
         match (&self.video, &self.tracker) {
             (None, _) => Ok(()),
             (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
-            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Stopped(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
+            (
+                Some(video),
+                DirtyTrackerState::Unused(_) | DirtyTrackerState::Stopped(_) | DirtyTrackerState::Refused(_),
+            ) => video.copy_all(),
         }
     }
 

@@ -11,7 +11,8 @@ use pollux_api::Blocker;
 use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuHardware, QemuSpawnError, available_hardware, kvm_usable, qemu_version, tsc, x86_64_level,
+    Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuHardware, QemuSpawnError, available_hardware, kvm_usable,
+    qemu_version, tsc, x86_64_level,
 };
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{

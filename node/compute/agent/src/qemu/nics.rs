@@ -8,8 +8,8 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_net::{
-    FrameCounters, KernelNicFence, NicBandwidthLimit, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, PortGateOpenError,
-    SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
+    FrameCounters, KernelNicFence, NicBandwidthLimit, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask,
+    PortGateOpenError, SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
 };
 use pollux_qemu::NicTapFd;
 use pollux_replication::GuestResult;
@@ -53,7 +53,12 @@ struct NicSettingsForHotplug {
 
 impl GuestNics {
     pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
-        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: SyncMutex::default(), limit: NicBandwidthLimit::default() }
+        Self {
+            vm: vm.to_owned(),
+            ports: RwLock::new(ports),
+            settings: SyncMutex::default(),
+            limit: NicBandwidthLimit::default(),
+        }
     }
 
     /// Limits the bandwidth of all NICs together.

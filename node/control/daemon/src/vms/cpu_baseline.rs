@@ -7,7 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use pollux_state::{ClusterState, feature_level::{LARGE_GUESTS_SINCE, LONG_CPUS_SINCE}, node::HostCapabilities};
+use pollux_state::{
+    ClusterState,
+    feature_level::{LARGE_GUESTS_SINCE, LONG_CPUS_SINCE},
+    node::HostCapabilities,
+};
 
 /// The newest machine type that Pollux was tested with, as the version of the QEMU that introduced it. QEMU drops a
 /// machine type six years after its introduction.

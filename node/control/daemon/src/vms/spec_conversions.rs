@@ -94,7 +94,7 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         windows: request.windows,
         rng: request.rng,
         vmgenid: request.vmgenid,
-        limits: limits_from_api(request.limits),
+        limits: Some(Box::new(limits_from_api(request.limits))).filter(|limits| !limits.is_empty()),
         protection: request.protection.map(protection_from_api),
         ..VmSpecChange::default()
     }

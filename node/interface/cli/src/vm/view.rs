@@ -3,7 +3,9 @@
 use pollux_api::{
     Blocker, Desired, GuestWatchdogAction, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
 };
-use pollux_display::vm::{WINDOWS, describe_limits, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
+use pollux_display::vm::{
+    WINDOWS, describe_limits, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason,
+};
 pub(crate) use pollux_display::vm::{
     location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
 };

@@ -71,9 +71,7 @@ fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
 
 /// Only the other kinds are offered: asking for the same again would reset its limits.
 fn protect(vm: &VmView) -> WebUiAction {
-    let others = PROTECTIONS
-        .iter()
-        .filter(|(kind, ..)| *kind != vm.protection);
+    let others = PROTECTIONS.iter().filter(|(kind, ..)| *kind != vm.protection);
     let presets =
         others.map(|(kind, label, name)| FormPreset::new(label, format!(" {name}"), json!({ "protection": kind })));
     verb(vm, "Protect", "protect")

@@ -117,13 +117,15 @@ impl Mirror {
     fn awaits_copy(&self, range: &Range<u64>) -> bool {
         let Some(new) = self.new_replica() else { return false };
         let is_last = self.comparison.as_ref().is_some_and(|comparison| range.end >= comparison.remaining.end);
-        let has_range = self.peers.get(&new).is_some_and(|peer| peer.receives_writes() && !peer.missing.overlaps(range));
+        let has_range =
+            self.peers.get(&new).is_some_and(|peer| peer.receives_writes() && !peer.missing.overlaps(range));
         !has_range || (is_last && !self.is_healthy(new))
     }
 
     /// Ends a comparison whose new replica has failed: it is filled again, partly behind the compared position.
     fn check_new_replica(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let Some(ReplicaCompareState { new_replica: Some((new, has_begun)), remaining, .. }) = &mut self.comparison else {
+        let Some(ReplicaCompareState { new_replica: Some((new, has_begun)), remaining, .. }) = &mut self.comparison
+        else {
             return;
         };
         if self.peers.get(new).is_some_and(MirrorPeer::receives_writes) {
@@ -131,7 +133,11 @@ impl Mirror {
         } else if *has_begun {
             let range = remaining.clone();
             self.stop_comparing();
-            fx.push(MirrorEffect::Compared { range, outcome: Err(ReplicaCompareError::NewReplicaFailed), digest: None });
+            fx.push(MirrorEffect::Compared {
+                range,
+                outcome: Err(ReplicaCompareError::NewReplicaFailed),
+                digest: None,
+            });
         }
     }
 
@@ -243,8 +249,10 @@ impl Mirror {
 
     /// Begins with the first piece, unless it is under way or that is impossible now.
     fn compare_first(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let largest_piece = |it: &ReplicaCompareState| it.remaining.start..it.remaining.end.min(it.remaining.start + it.piece_bytes);
-        let awaits_copy = self.comparison.as_ref().is_some_and(|comparison| self.awaits_copy(&largest_piece(comparison)));
+        let largest_piece =
+            |it: &ReplicaCompareState| it.remaining.start..it.remaining.end.min(it.remaining.start + it.piece_bytes);
+        let awaits_copy =
+            self.comparison.as_ref().is_some_and(|comparison| self.awaits_copy(&largest_piece(comparison)));
         let Some(comparison) = self.comparison.as_mut().filter(|comparison| comparison.rounds.is_empty()) else {
             return;
         };

@@ -95,7 +95,11 @@ impl VolumeHandle {
         self.begin_comparison(range.clone(), MirrorInput::Compare { range, authority, repair }).await
     }
 
-    async fn begin_comparison(&self, range: Range<u64>, input: MirrorInput) -> Option<watch::Receiver<ReplicaComparison>> {
+    async fn begin_comparison(
+        &self,
+        range: Range<u64>,
+        input: MirrorInput,
+    ) -> Option<watch::Receiver<ReplicaComparison>> {
         let (found, progress) =
             watch::channel(ReplicaComparison { reached: range.start, ..ReplicaComparison::default() });
         self.control.send(VolumeControlRequest::Compare { range, input: Box::new(input), found }).await.ok()?;
@@ -104,7 +108,12 @@ impl VolumeHandle {
 
     /// Like [`Self::compare_fully`] for the whole volume, while the replica `new` is being filled. It ends after that
     /// replica has joined the in-sync set, or with `None` if the replica fails first.
-    pub async fn compare_behind_copy(&self, authority: ReplicaId, new: ReplicaId, rounds: u32) -> Option<ReplicaComparison> {
+    pub async fn compare_behind_copy(
+        &self,
+        authority: ReplicaId,
+        new: ReplicaId,
+        rounds: u32,
+    ) -> Option<ReplicaComparison> {
         let progress = self.begin_comparison(0..u64::MAX, MirrorInput::CompareBehindCopy { authority, new }).await?;
         let found = wait_for_end(progress, &mut |_| ()).await?;
         self.compare_skipped(found, (authority, false), rounds, |_| ()).await
@@ -146,29 +155,24 @@ impl VolumeHandle {
 }
 
 async fn wait_for_end(
-        mut progress: watch::Receiver<ReplicaComparison>,
-        on_progress: &mut impl FnMut(&ReplicaComparison),
-    ) -> Option<ReplicaComparison> {
-        loop {
-            let now = progress.borrow_and_update().clone();
-            on_progress(&now);
-            if now.finished {
-                return Some(now);
-            }
-            // The last message may have been the end.
-            if progress.changed().await.is_err() && !progress.borrow().finished {
-                return None;
-            }
+    mut progress: watch::Receiver<ReplicaComparison>,
+    on_progress: &mut impl FnMut(&ReplicaComparison),
+) -> Option<ReplicaComparison> {
+    loop {
+        let now = progress.borrow_and_update().clone();
+        on_progress(&now);
+        if now.finished {
+            return Some(now);
         }
+        // The last message may have been the end.
+        if progress.changed().await.is_err() && !progress.borrow().finished {
+            return None;
+        }
+    }
 }
 
 impl Volume {
-    pub(super) fn compare(
-        &mut self,
-        range: Range<u64>,
-        input: MirrorInput,
-        found: watch::Sender<ReplicaComparison>,
-    ) {
+    pub(super) fn compare(&mut self, range: Range<u64>, input: MirrorInput, found: watch::Sender<ReplicaComparison>) {
         let end = range.end.min(self.size);
         if range.start >= end {
             found.send_replace(ReplicaComparison { reached: end, finished: true, ..ReplicaComparison::default() });

@@ -36,7 +36,9 @@ impl QemuGuest {
             let weight = limits.cpu_weight.unwrap_or(CPU_WEIGHT_DEFAULT) * if is_boosted { BOOST_FACTOR } else { 1 };
             match cpu.as_ref().map(|cpu| cpu.set(weight)) {
                 Ok(Ok(())) => {}
-                Ok(Err(ref error)) | Err(&ref error) => tracing::debug!(vm = self.name(), %error, "cannot set its CPU weight"),
+                Ok(Err(ref error)) | Err(&ref error) => {
+                    tracing::debug!(vm = self.name(), %error, "cannot set its CPU weight")
+                }
             }
             self.nics.set_limit(limits.net_bytes_per_s).await;
             let wants_throttle = limits.iops.or(limits.disk_bytes_per_s).is_some();
