@@ -12,6 +12,7 @@ mod disk_attachment;
 mod disk_serials;
 mod drains;
 mod failover_history;
+mod generation_ids;
 mod ha_restart;
 mod hotplug;
 mod jobs;

@@ -144,7 +144,7 @@ impl Command {
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
             Self::CreateVm { spec, .. }
-                if spec.cpu.len() > CPU_MAX_LEVEL_6 || spec.rng || spec.vmgenid || !spec.limits.is_empty() =>
+                if spec.cpu.len() > CPU_MAX_LEVEL_6 || spec.rng || spec.vmgenid || spec.limits.is_some() =>
             {
                 LARGE_GUESTS_SINCE
             }

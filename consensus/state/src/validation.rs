@@ -16,6 +16,7 @@ use crate::{
     text_sanitizing::clip,
     vlan,
     vm::{DiskRole, Nic, VmSpec},
+    vm_limits::{BYTES_PER_S, CPU_WEIGHT, IOPS},
 };
 
 impl VmSpec {
@@ -32,7 +33,7 @@ impl VmSpec {
         if !VCPUS.contains(&self.vcpus) {
             return Err(invalid("vcpus", format!("{}; give {} to {}", self.vcpus, VCPUS.start(), VCPUS.end())));
         }
-        self.limits.validate()?;
+        self.check_limits()?;
         self.check_boot()?;
         if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
             return Err(invalid("append", format!("give one line of at most {APPEND_MAX} bytes")));
@@ -77,6 +78,22 @@ impl VmSpec {
         }
         if !self.has_valid_ports() {
             return Err(invalid("hotplug", "each disk and each NIC needs its own port".into()));
+        }
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), Refusal> {
+        let limits = self.limits();
+        let all = [
+            ("iops", limits.iops, IOPS, ""),
+            ("disk-bandwidth", limits.disk_bytes_per_s, BYTES_PER_S, " bytes per second"),
+            ("net-bandwidth", limits.net_bytes_per_s, BYTES_PER_S, " bytes per second"),
+            ("cpu-weight", limits.cpu_weight, CPU_WEIGHT, ""),
+        ];
+        for (field, limit, range, unit) in all {
+            if let Some(limit) = limit.filter(|limit| !range.contains(limit)) {
+                return Err(invalid(field, format!("{limit}{unit}; give {} to {}", range.start(), range.end())));
+            }
         }
         Ok(())
     }

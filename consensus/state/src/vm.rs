@@ -80,8 +80,8 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub vmgenid: bool,
     /// Limits on its resources.
-    #[serde(default, skip_serializing_if = "VmLimits::is_empty")]
-    pub limits: VmLimits,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Box<VmLimits>>,
 }
 
 /// The action when a guest's watchdog expires.
@@ -280,6 +280,12 @@ impl AttachedDisk {
 }
 
 impl VmSpec {
+    /// The limits on its resources.
+    #[must_use]
+    pub fn limits(&self) -> VmLimits {
+        self.limits.as_deref().copied().unwrap_or_default()
+    }
+
     /// This specification with the changes applied.
     #[must_use]
     pub fn with_change(&self, change: VmSpecChange) -> Self {
@@ -335,7 +341,7 @@ impl VmSpec {
             windows: windows.unwrap_or(self.windows),
             rng: rng.unwrap_or(self.rng),
             vmgenid: vmgenid.unwrap_or(self.vmgenid),
-            limits: self.limits.with_change(*limits.unwrap_or_default()),
+            limits: self.limits().with_change(*limits.unwrap_or_default()).boxed(),
         };
         with.assign_ports()
     }

@@ -1,18 +1,16 @@
 //! Limits on the resources of a VM, so that it cannot starve its neighbours.
 
-use alloc::format;
+use alloc::boxed::Box;
 use core::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Refusal;
-
 /// The CPU weight of a VM without one, as for any control group.
 pub const CPU_WEIGHT_DEFAULT: u64 = 100;
-const CPU_WEIGHT: RangeInclusive<u64> = 1..=10_000;
+pub(crate) const CPU_WEIGHT: RangeInclusive<u64> = 1..=10_000;
 /// Below these rates a guest's requests would time out.
-const IOPS: RangeInclusive<u64> = 10..=10_000_000;
-const BYTES_PER_S: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
+pub(crate) const IOPS: RangeInclusive<u64> = 10..=10_000_000;
+pub(crate) const BYTES_PER_S: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 
 /// A VM's limits; `None`: it has no such limit. In a change, `None` keeps a limit and 0 removes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,10 +31,10 @@ pub struct VmLimits {
 }
 
 impl VmLimits {
-    /// True if nothing is limited, or changed.
+    /// `None` if nothing is limited, or changed.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
     }
 
     /// These limits with the change applied.
@@ -49,23 +47,5 @@ impl VmLimits {
             net_bytes_per_s: merge(change.net_bytes_per_s, self.net_bytes_per_s),
             cpu_weight: merge(change.cpu_weight, self.cpu_weight).filter(|weight| *weight != CPU_WEIGHT_DEFAULT),
         }
-    }
-
-    pub(crate) fn validate(&self) -> Result<(), Refusal> {
-        let all = [
-            ("iops", self.iops, IOPS, ""),
-            ("disk-bandwidth", self.disk_bytes_per_s, BYTES_PER_S, " bytes per second"),
-            ("net-bandwidth", self.net_bytes_per_s, BYTES_PER_S, " bytes per second"),
-            ("cpu-weight", self.cpu_weight, CPU_WEIGHT, ""),
-        ];
-        for (field, limit, range, unit) in all {
-            if let Some(limit) = limit.filter(|limit| !range.contains(limit)) {
-                return Err(Refusal::invalid(
-                    field,
-                    format!("{limit}{unit}; give {} to {}", range.start(), range.end()),
-                ));
-            }
-        }
-        Ok(())
     }
 }

@@ -59,7 +59,7 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         windows: false,
         rng: false,
         vmgenid: false,
-        limits: Default::default(),
+        limits: None,
         priority: VmPlacementPriority::Normal,
     }
 }

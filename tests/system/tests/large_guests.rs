@@ -13,8 +13,7 @@ fn read_ms(guest: &TestGuestClient, disk: &str) -> u128 {
 }
 
 fn limited_frames(cluster: &TestCluster, node: &str) -> bool {
-    let (client, runtime) = cluster.api(node);
-    let metrics = runtime.block_on(client.metrics()).unwrap();
+    let metrics = String::from_utf8(cluster.command(node, &["metrics"]).output().unwrap().stdout).unwrap();
     metrics.lines().any(|line| line.contains(r#"outcome="limited""#) && !line.ends_with(" 0"))
 }
 

@@ -56,7 +56,7 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         windows: false,
         rng: false,
         vmgenid: false,
-        limits: Default::default(),
+        limits: None,
         priority: VmPlacementPriority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };

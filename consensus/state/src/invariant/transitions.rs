@@ -202,7 +202,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
         name: name.clone(),
         autostart: *autostart,
         priority: *priority,
-        limits: *limits,
+        limits: limits.clone(),
         ..old.spec.clone()
     };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)

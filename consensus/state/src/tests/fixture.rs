@@ -380,7 +380,7 @@ pub(super) fn spec(name: &str) -> VmSpec {
         windows: false,
         rng: false,
         vmgenid: false,
-        limits: Default::default(),
+        limits: None,
         priority: VmPlacementPriority::Normal,
     }
 }

@@ -411,6 +411,13 @@ fn largest_possible_state_fits_in_a_snapshot() {
         windows: true,
         rng: true,
         vmgenid: true,
+        limits: crate::vm_limits::VmLimits {
+            iops: Some(u64::MAX),
+            disk_bytes_per_s: Some(u64::MAX),
+            net_bytes_per_s: Some(u64::MAX),
+            cpu_weight: Some(u64::MAX),
+        }
+        .boxed(),
         ..spec("web")
     };
     let phase = stopped(VmStopCause::QemuEnded(text()));

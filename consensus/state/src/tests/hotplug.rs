@@ -58,6 +58,16 @@ fn disk_hotplug_adds_and_removes() {
 }
 
 #[test]
+fn a_running_vm_gets_no_more_ports() {
+    let mut cluster = fixture();
+    for number in 1..crate::limits::DISKS_PER_PORT_GROUP {
+        let volume = cluster.add_volume(&format!("v{number}"), &[P1]);
+        cluster.accept(N1, plug(HotpluggableDevice::Disk(volume)));
+    }
+    cluster.refuse_with(N1, plug(EXTRA_DISK), "all of its 8 disk ports are in use");
+}
+
+#[test]
 fn queued_migration_refuses_source_only_volume() {
     let waiting = |level| {
         let mut cluster = fixture();

@@ -1,7 +1,7 @@
 //! Pools, volumes, and the VMs that have them.
 
 use super::*;
-use crate::limits::{DISKS_MAX, POOLS_MAX, VOLUME_BYTES, VOLUMES_MAX};
+use crate::limits::{DATA_DISKS_MAX, DISKS_MAX_LEVEL_6, DISKS_PER_PORT_GROUP, POOLS_MAX, VOLUME_BYTES, VOLUMES_MAX};
 
 fn boots_from(name: &str, disks: &[VolumeId]) -> VmSpec {
     let disks = disks.iter().map(|volume| AttachedDisk::data(*volume)).collect();
@@ -181,19 +181,21 @@ fn the_volume_to_boot_from_comes_first_and_stays() {
 #[test]
 fn vm_needs_a_valid_boot_source() {
     let data = [DATA];
+    let many = |count: usize| boots_from("web", &(1..=count as u64).map(VolumeId).collect::<Vec<_>>());
     let wrong = [
         (VmSpec { kernel: String::new(), ..spec("web") }, "kernel"),
         (VmSpec { initrd: "/initrd".to_string(), ..boots_from("web", &data) }, "initrd"),
         (VmSpec { append: "quiet".to_string(), ..boots_from("web", &data) }, "append"),
         (boots_from("web", &[DATA, DATA]), "disks"),
-        (boots_from("web", &[DATA; DISKS_MAX + 1]), "disks"),
+        (many(DISKS_PER_PORT_GROUP + 1), "disks"),
+        (many(DATA_DISKS_MAX + 1).with_ports(), "disks"),
     ];
     for (spec, field) in wrong {
         let refusal = spec.validate().expect_err("it is wrong");
         assert!(matches!(&refusal, Refusal::Invalid { what, .. } if what == field), "{refusal}");
     }
-    let many: Vec<VolumeId> = (1..=DISKS_MAX as u64).map(VolumeId).collect();
-    boots_from("web", &many).validate().expect("right");
+    many(DISKS_PER_PORT_GROUP).validate().expect("they fit on the root bus");
+    many(DATA_DISKS_MAX).with_ports().validate().expect("they have ports");
 }
 
 /// A VM that boots from `disk` by UEFI, whose variables are in `firmware`.
@@ -254,16 +256,18 @@ fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
 
 #[test]
 fn volumes_per_vm_are_limited() {
-    let mut cluster = ClusterStateFixture::with_data();
-    cluster.accept(N1, create("web", N1, STOP));
-    for number in 0..DISKS_MAX {
-        let name = format!("v{number}");
-        let ApplyOutcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(&name, &[P1])) else {
-            panic!("created")
-        };
-        cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false });
+    for (level, max, why) in [(6, DISKS_MAX_LEVEL_6, "until all nodes are upgraded"), (7, DATA_DISKS_MAX, "at most 24")]
+    {
+        let mut cluster = ClusterStateFixture::with_data();
+        cluster.restart_all_at(level);
+        cluster.accept(N1, Command::CreateVm { spec: spec("web").with_ports(), home: N1, desired: STOP });
+        for number in 0..max {
+            let volume = cluster.add_volume(&format!("v{number}"), &[P1]);
+            cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false });
+        }
+        cluster.refuse_with(N1, attach(0), why);
+        assert_eq!(cluster.web().spec.disk_slot_count(), max);
     }
-    cluster.refuse_with(N1, attach(0), "already has the maximum");
 }
 
 #[test]

@@ -200,3 +200,21 @@ fn conditional_change_is_atomic_and_detects_other_writers() {
     cluster.accept(N3, change_web(VmSpecChange { expect: None, ..stale }));
     assert_eq!(cluster.web().spec.vcpus, 2);
 }
+
+#[test]
+fn limits_change_while_the_vm_runs() {
+    use crate::vm_limits::VmLimits;
+    let limit = |limits| change_web(VmSpecChange { limits: Some(Box::new(limits)), ..VmSpecChange::default() });
+    let iops = |iops| VmLimits { iops: Some(iops), ..VmLimits::default() };
+    let weight = VmLimits { cpu_weight: Some(50), ..VmLimits::default() };
+    assert_eq!(limit(weight).level(), crate::feature_level::LARGE_GUESTS_SINCE);
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
+    cluster.run_vm(spec("web"), N1);
+
+    cluster.refuse_with(N1, limit(iops(3)), "give 10 to");
+    cluster.accept(N1, limit(iops(500)));
+    cluster.accept(N1, limit(weight));
+    assert_eq!((cluster.web().spec.limits(), &cluster.web().next), (VmLimits { iops: Some(500), ..weight }, &None));
+    cluster.accept(N1, limit(iops(0)));
+    assert_eq!(cluster.web().spec.limits(), weight);
+}

@@ -158,3 +158,22 @@ fn another_host_adopts_a_pool() {
     assert_eq!(cluster.accept(N3, adopt("/srv/fast")), ApplyOutcome::PoolAdded(P2));
     assert_eq!(cluster.state.node_of_replica(cluster.data(), R2), Some(N3), "with all that is in it");
 }
+
+#[test]
+fn a_rollback_changes_the_generation_id_and_a_restart_does_not() {
+    let mut cluster = with_monday();
+    let start = |cluster: &mut ClusterStateFixture| {
+        cluster.accept(N1, set_desired(DesiredVmState::Running));
+        cluster.accept(N1, claim(cluster.web().generation.0, cluster.state.nodes[&N1].incarnation));
+        let id = cluster.web().generation_id.expect("it has the device");
+        cluster.stop_web(STOP);
+        id
+    };
+    cluster.stop_web(STOP);
+    cluster.accept(N1, change_web(VmSpecChange { vmgenid: Some(true), ..VmSpecChange::default() }));
+    let first = start(&mut cluster);
+    assert_eq!(start(&mut cluster), first);
+
+    cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
+    assert_eq!(cluster.web().generation_id, None);
+}

@@ -353,7 +353,7 @@ impl VmActor {
             VmActorMessage::Guest(guest) => {
                 let log = self.log.borrow().clone();
                 guest.prepend_console(&log);
-                self.spec.iter().for_each(|spec| guest.set_limits(spec.limits));
+                self.spec.iter().for_each(|spec| guest.set_limits(spec.limits()));
                 self.guest.send_replace(Some(guest.clone()));
                 if let Some(sink) = &mut self.sink {
                     sink.attach_standby(guest);
@@ -430,7 +430,7 @@ impl VmActor {
         if let Some(vm) = applied.state.vms.get(&self.vm) {
             self.spec = Some(vm.spec.clone());
             self.terms = vm.terms;
-            self.guest().iter().for_each(|guest| guest.set_limits(vm.spec.limits));
+            self.guest().iter().for_each(|guest| guest.set_limits(vm.spec.limits()));
             if let Some(primary) = &self.primary {
                 primary.set_limits(self.terms);
             }

@@ -71,7 +71,6 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         home: me.node,
         autostart: true,
         failed_starts: 0,
-        generation_id: None,
         cancel: false,
         migration_options: None,
         protection: Protection::None,

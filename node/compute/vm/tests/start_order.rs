@@ -68,7 +68,7 @@ impl SingleNodeClusterLog {
             windows: false,
             rng: false,
             vmgenid: false,
-            limits: Default::default(),
+            limits: None,
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });

@@ -230,6 +230,7 @@ impl DaemonApiService {
         let ports = vm.spec.ports.as_ref().map(|ports| HotplugPortAssignments {
             disks: ports.disks.iter().filter_map(|(volume, port)| Some((*volumes.get(volume)?, *port))).collect(),
             nics: old_and_new.filter_map(|(old, new)| Some((new.mac, *ports.nics.get(&old.mac)?))).collect(),
+            extra_disk_groups: ports.extra_disk_groups,
         });
         let disks = vm.spec.disks.iter().filter_map(disk).collect();
         VmSpec { name: name.to_owned(), disks, nics, ports: ports.map(Box::new), ..vm.spec.clone() }.assign_ports()

@@ -164,7 +164,7 @@ impl ApiViewBuilder<'_> {
             machine: spec.machine.clone(),
             cpu: spec.cpu.clone(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
-            limits: spec_conversions::limits_to_api(spec.limits),
+            limits: spec_conversions::limits_to_api(spec.limits()),
             rng: spec.rng,
             generation_id: vm.generation_id.filter(|_| spec.vmgenid).map(|id| id.guid.to_string()),
             hotplug: spec.ports.is_some(),

@@ -64,6 +64,9 @@ fn check_create_vm(request: CreateVm) {
         screen: false,
         secure_boot,
         windows: request.windows,
+        rng: false,
+        vmgenid: false,
+        limits: None,
         priority: VmPlacementPriority::Normal,
     };
     match spec.validate() {

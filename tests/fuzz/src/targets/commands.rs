@@ -273,7 +273,7 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         windows: false,
         rng: false,
         vmgenid: false,
-        limits: Default::default(),
+        limits: None,
         priority: VmPlacementPriority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {

@@ -150,7 +150,7 @@ impl QemuGuest {
             machine,
             memory,
             cgroup,
-            limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits, is_boosted: is_standby }),
+            limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits(), is_boosted: is_standby }),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run,

@@ -42,7 +42,7 @@ pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> Creat
         protection: protection_to_api(vm.protection),
         node: None,
         placement: affinity_rules(state, &vm.placement),
-        limits: limits_to_api(spec.limits),
+        limits: limits_to_api(spec.limits()),
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
         windows: request.windows,
         rng: request.rng.unwrap_or_default(),
         vmgenid: request.vmgenid.unwrap_or_default(),
-        limits: VmLimits::default().with_change(limits_from_api(request.limits)),
+        limits: VmLimits::default().with_change(limits_from_api(request.limits)).boxed(),
         nics: Vec::new(),
         disks: Vec::new(),
         guest_agent: false,
@@ -94,7 +94,7 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         windows: request.windows,
         rng: request.rng,
         vmgenid: request.vmgenid,
-        limits: Some(Box::new(limits_from_api(request.limits))).filter(|limits| !limits.is_empty()),
+        limits: limits_from_api(request.limits).boxed(),
         protection: request.protection.map(protection_from_api),
         ..VmSpecChange::default()
     }

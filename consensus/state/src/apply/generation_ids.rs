@@ -1,0 +1,33 @@
+//! Assigns and expires VM generation IDs.
+
+use crate::{
+    ClusterState,
+    id::{OpId, VolumeId},
+    smbios_uuid::SmbiosUuid,
+    vm::Vm,
+    vm_generation_id::VmGenerationId,
+};
+
+impl Vm {
+    /// The VM starts with the proposal `start`: gives it a generation ID unless it has a valid one.
+    pub(super) fn assign_generation_id(&mut self, start: OpId) {
+        let boot_volume = self.spec.data_disks().next().map(|disk| disk.volume);
+        // Reversed, so that it differs from the UUID that a first start assigns.
+        let mut random = start;
+        random.0.reverse();
+        let new = VmGenerationId { guid: SmbiosUuid::from_proposal(random), boot_volume };
+        let valid = self.generation_id.filter(|id| id.boot_volume == boot_volume);
+        self.generation_id = self.spec.vmgenid.then(|| valid.unwrap_or(new));
+    }
+}
+
+impl ClusterState {
+    /// The content of `volume` went back in time, so its VM gets a new generation ID at its next start.
+    pub(super) fn expire_generation_ids(&mut self, volume: VolumeId) {
+        // A VM that runs does not have the volume, and must keep the ID that its guest knows.
+        for vm in self.vms.values_mut().filter(|vm| vm.phase.owner().is_none()) {
+            let is_attached = vm.spec.disks.iter().any(|disk| disk.volume == volume);
+            vm.generation_id.take_if(|id| is_attached || id.boot_volume == Some(volume));
+        }
+    }
+}
