@@ -95,7 +95,7 @@ pub const REVISIONS_SINCE: u32 = 7;
 pub const HEALING_SINCE: u32 = 7;
 /// The level from which lockstep protects a VM with a TPM.
 pub const LOCKSTEP_TPM_SINCE: u32 = 7;
-/// The level from which VMs can have more CPU flags, more than eight volumes, resource limits, a random number
+/// The level from which VMs can have more CPU flags, more than eight volumes, resource limits, hot-add, a random number
 /// generator and a generation ID.
 pub const LARGE_GUESTS_SINCE: u32 = 7;
 
@@ -144,7 +144,12 @@ impl Command {
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
             Self::CreateVm { spec, .. }
-                if spec.cpu.len() > CPU_MAX_LEVEL_6 || spec.rng || spec.vmgenid || spec.limits.is_some() =>
+                if spec.cpu.len() > CPU_MAX_LEVEL_6
+                    || spec.rng
+                    || spec.vmgenid
+                    || spec.limits.is_some()
+                    || spec.max_vcpus.is_some()
+                    || spec.max_memory_mib.is_some() =>
             {
                 LARGE_GUESTS_SINCE
             }

@@ -40,6 +40,7 @@ pub mod failure_detector;
 pub mod feature_level;
 pub mod ha_settings;
 mod healing_suspension;
+pub mod hot_add;
 pub mod hotplug_ports;
 mod id_names;
 pub mod invariant;

@@ -34,6 +34,7 @@ impl VmSpec {
             return Err(invalid("vcpus", format!("{}; give {} to {}", self.vcpus, VCPUS.start(), VCPUS.end())));
         }
         self.check_limits()?;
+        self.check_maximums()?;
         self.check_boot()?;
         if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
             return Err(invalid("append", format!("give one line of at most {APPEND_MAX} bytes")));
@@ -80,6 +81,26 @@ impl VmSpec {
             return Err(invalid("hotplug", "each disk and each NIC needs its own port".into()));
         }
         Ok(())
+    }
+
+    fn check_maximums(&self) -> Result<(), Refusal> {
+        if let Some(max) = self.max_vcpus.filter(|max| !(self.vcpus..=*VCPUS.end()).contains(max)) {
+            return Err(invalid("max-vcpus", format!("{max}; give {} to {}, or none", self.vcpus, VCPUS.end())));
+        }
+        let Some(max) = self.max_memory_mib else { return Ok(()) };
+        let version = self.machine.rsplit('-').next().and_then(|version| version.split_once('.'));
+        let version = version.and_then(|(major, minor)| Some((major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?)));
+        let why = if !(self.memory_mib..=*MEMORY_MIB.end()).contains(&max) {
+            format!("{max} MiB; give {} to {} MiB, or none", self.memory_mib, MEMORY_MIB.end())
+        } else if !self.memory_mib.is_multiple_of(2) {
+            // DIMMs follow it in the memory file, and must begin at a huge page.
+            format!("it needs an even number of MiB as the memory, and not {}", self.memory_mib)
+        } else if version.is_some_and(|version| version < (8, 1)) {
+            format!("it needs QEMU and a machine type of 8.1 or newer, and not {}", self.machine)
+        } else {
+            return Ok(());
+        };
+        Err(invalid("max-memory", why))
     }
 
     fn check_limits(&self) -> Result<(), Refusal> {

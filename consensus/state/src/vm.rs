@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     failure_detector::DOWN_AFTER_MS,
+    hot_add::{DimmSlots, VmSize},
     hotplug_ports::HotplugPortAssignments,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
@@ -19,7 +20,7 @@ use crate::{
 };
 
 /// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority`, `limits` and hotplugged
-/// devices change; other changes wait in [`Vm::next`].
+/// devices, vCPUs and memory change; other changes wait in [`Vm::next`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// Unique in the cluster: 1 to 40 of `a-z 0-9 -`, starting with a letter.
@@ -82,6 +83,12 @@ pub struct VmSpec {
     /// Limits on its resources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Box<VmLimits>>,
+    /// The number of vCPUs to which it can grow while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_vcpus: Option<u32>,
+    /// The memory to which it can grow while it runs, in MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_memory_mib: Option<u64>,
 }
 
 /// The action when a guest's watchdog expires.
@@ -135,6 +142,13 @@ pub enum HotpluggableDevice {
     /// A volume, as the ISO in this CD-ROM drive.
     #[serde(rename = "disc")]
     Iso(VolumeId, u8),
+    /// More vCPUs or memory. They are removed only if the guest never got them.
+    Growth {
+        /// The size without them.
+        from: VmSize,
+        /// The size with them.
+        to: VmSize,
+    },
 }
 
 impl HotpluggableDevice {
@@ -143,7 +157,7 @@ impl HotpluggableDevice {
     pub const fn volume(&self) -> Option<VolumeId> {
         match self {
             Self::Disk(volume) | Self::Iso(volume, _) => Some(*volume),
-            Self::Nic(_) => None,
+            Self::Nic(_) | Self::Growth { .. } => None,
         }
     }
 }
@@ -198,6 +212,12 @@ pub struct VmSpecChange {
     /// As [`VmSpec::vmgenid`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vmgenid: Option<bool>,
+    /// As [`VmSpec::max_vcpus`]; 0 removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_vcpus: Option<u32>,
+    /// As [`VmSpec::max_memory_mib`]; 0 removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_memory_mib: Option<u64>,
     /// Changes to [`VmSpec::limits`]. They take effect immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Box<VmLimits>>,
@@ -280,6 +300,12 @@ impl AttachedDisk {
 }
 
 impl VmSpec {
+    /// Its vCPUs and memory.
+    #[must_use]
+    pub const fn size(&self) -> VmSize {
+        VmSize { vcpus: self.vcpus, memory_mib: self.memory_mib }
+    }
+
     /// The limits on its resources.
     #[must_use]
     pub fn limits(&self) -> VmLimits {
@@ -310,6 +336,8 @@ impl VmSpec {
             rng,
             vmgenid,
             limits,
+            max_vcpus,
+            max_memory_mib,
             placement: _,
             protection: _,
             expect: _,
@@ -342,6 +370,8 @@ impl VmSpec {
             rng: rng.unwrap_or(self.rng),
             vmgenid: vmgenid.unwrap_or(self.vmgenid),
             limits: self.limits().with_change(*limits.unwrap_or_default()).boxed(),
+            max_vcpus: max_vcpus.or(self.max_vcpus).filter(|max| *max != 0),
+            max_memory_mib: max_memory_mib.or(self.max_memory_mib).filter(|max| *max != 0),
         };
         with.assign_ports()
     }
@@ -698,6 +728,9 @@ pub struct Vm {
     /// Assigned when it starts with [`VmSpec::vmgenid`]. Unrelated to `generation`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation_id: Option<VmGenerationId>,
+    /// The memory that its guest booted with, in MiB, if the VM has grown since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_memory_mib: Option<u64>,
 }
 
 /// A requested reboot.
@@ -780,9 +813,15 @@ impl Vm {
         self.reboot.map_or(self.desired, |PendingReboot { force }| DesiredVmState::Stopped { force })
     }
 
+    /// The slots for more memory in its current run.
+    #[must_use]
+    pub fn dimm_slots(&self) -> DimmSlots {
+        DimmSlots::new(self.boot_memory_mib.unwrap_or(self.spec.memory_mib), self.spec.max_memory_mib.unwrap_or(0))
+    }
+
     /// Ends this run: changes that waited for that take effect.
     pub(crate) fn end_run(&mut self) {
-        self.reboot = None;
+        (self.reboot, self.boot_memory_mib) = (None, None);
         if let Some(next) = self.next.take() {
             self.spec = *next;
         }

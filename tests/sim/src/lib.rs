@@ -60,6 +60,8 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         rng: false,
         vmgenid: false,
         limits: None,
+        max_vcpus: None,
+        max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
     }
 }

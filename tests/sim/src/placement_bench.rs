@@ -115,6 +115,7 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         phase: VmOwnershipPhase::Running { owner: Owner { node: home, incarnation: Incarnation(1) } },
         failed_starts: 0,
         generation_id: None,
+        boot_memory_mib: None,
         since: 0,
         created: 0,
         protection: Protection::Restart,

@@ -153,3 +153,9 @@ fn kvm_guest_with_hyper_v_and_tpm_fails_over() {
         assert_eq!((guest.boot_id(), tpm::read(&guest)), (boot, Some(7)));
     });
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_grows_migrates_and_fails_over() {
+    under_kvm(super::large_guests::grow_migrate_and_fail_over);
+}

@@ -1,4 +1,4 @@
-//! Resource limits, many disks, the random number generator and the VM generation ID.
+//! Resource limits, hot-add, many disks, the random number generator and the VM generation ID.
 
 use std::{fs, time::Instant};
 
@@ -114,4 +114,42 @@ fn generation_id_changes_with_a_rollback_and_never_in_a_failover() {
         pollux("vm start web --wait");
         assert_eq!(in_qemu("n1") == first, is_same, "after {lines:?}");
     }
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn vcpus_and_memory_grow_and_survive_migration_and_failover() {
+    grow_migrate_and_fail_over();
+}
+
+pub(crate) fn grow_migrate_and_fail_over() {
+    let cluster = TestCluster::start(3);
+    let pollux = |line: &str| cluster.run("n1", line);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--max-vcpus", "3", "--max-memory", "1G"]);
+    let boot = guest.boot_id();
+    let grow = |vcpus: usize, memory: &str, fill_mib: u32| {
+        let _: Value = pollux(&format!("vm grow web --vcpus {vcpus} --memory {memory}")).json();
+        let online = "for it in /sys/devices/system/*/*/online; do echo 1 > $it; done 2> /dev/null";
+        let size =
+            || guest.shell(&format!("{online}; nproc; awk '/MemAvailable/ {{ print int($2 / 1024) }}' /proc/meminfo"));
+        wait_until("the guest to bring them online", size, |size| {
+            let numbers: Vec<usize> = size.split_whitespace().flat_map(str::parse).collect();
+            numbers.len() == 2 && numbers[0] == vcpus && numbers[1] > 64
+        });
+        // More than the guest had before.
+        guest.request(&format!("FILL {fill_mib} text"));
+        guest.request(&format!("DIRTY {fill_mib} 4"));
+    };
+    pollux("vm grow web --memory 300M").assert_refused(exit::USAGE, &["in steps of 128 MiB"]);
+
+    grow(2, "352M", 200);
+    cluster.migrate("n1", "n2");
+    guest.check_memory();
+
+    cluster.enable_lockstep("n1");
+    grow(3, "480M", 320);
+    cluster.verify_secondary("n1");
+    let _: Value = pollux("vm failover web --test").json();
+    guest.check_memory();
+    assert_eq!((guest.boot_id(), guest.shell("nproc")), (boot, "3".to_owned()));
 }

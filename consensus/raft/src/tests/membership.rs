@@ -57,6 +57,8 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         rng: false,
         vmgenid: false,
         limits: None,
+        max_vcpus: None,
+        max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };

@@ -9,6 +9,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{ApplyOutcome, Refusal},
     feature_level::LOCKSTEP_HOTPLUG_SINCE,
+    hot_add::VmSize,
     id::{Generation, Incarnation, VmId, VolumeId},
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
 };
@@ -42,6 +43,7 @@ impl LogEntryApplier<'_> {
                     return Err(Refusal::invalid("nics", format!("VM {name} already has NIC {}", nic.mac)));
                 }
             }
+            HotpluggableDevice::Growth { from, to } => check_growth(vm, *from, *to)?,
         }
         let with = with_device(&vm.spec, device);
         with.validate()?;
@@ -94,7 +96,12 @@ impl LogEntryApplier<'_> {
             HotpluggableDevice::Nic(nic) if !has_nic(&vm.spec, device) => {
                 return Err(Refusal::invalid("nics", format!("VM {} has no NIC {}", vm.spec.name, nic.mac)));
             }
-            HotpluggableDevice::Nic(_) => {}
+            HotpluggableDevice::Growth { from, to }
+                if *to != vm.spec.size() || vm.dimm_slots().dimms_for(from.memory_mib).is_none() =>
+            {
+                return Err(Refusal::VmModified(vm.spec.name.clone()));
+            }
+            HotpluggableDevice::Nic(_) | HotpluggableDevice::Growth { .. } => {}
         }
         // The guest has released only the exact device that this entry names.
         if let Some(volume) = device.volume()
@@ -138,7 +145,7 @@ impl LogEntryApplier<'_> {
             let reason = "its secondary has just taken over and not yet confirmed that it runs; try again in a moment";
             return Err(Refusal::wrong_phase(vm, reason));
         }
-        if vm.spec.ports.is_none() && !matches!(device, HotpluggableDevice::Iso(..)) {
+        if vm.spec.ports.is_none() && matches!(device, HotpluggableDevice::Disk(_) | HotpluggableDevice::Nic(_)) {
             let reason = format!(
                 "it has no hotplug ports; stop it first, or run `pollux vm set {name} --hotplug yes` and restart it"
             );
@@ -158,6 +165,9 @@ impl LogEntryApplier<'_> {
         self.abort_initial_copies(id)?;
         self.reassign_disks(id, &spec.disks);
         let vm = self.vm_mut(id)?;
+        if spec.memory_mib != vm.spec.memory_mib {
+            vm.boot_memory_mib.get_or_insert(vm.spec.memory_mib);
+        }
         vm.next = next.filter(|next| *next != spec).map(Box::new);
         vm.spec = spec;
         let volume = device.volume();
@@ -188,7 +198,49 @@ impl LogEntryApplier<'_> {
             HotpluggableDevice::Disk(volume) => format!("volume {}", name(volume)),
             HotpluggableDevice::Iso(volume, _) => format!("ISO {}", name(volume)),
             HotpluggableDevice::Nic(nic) => format!("NIC {} on {}", nic.mac, nic.bridge),
+            HotpluggableDevice::Growth { to, .. } => format!("{} vCPUs and {} MiB of memory", to.vcpus, to.memory_mib),
         }
+    }
+}
+
+fn check_growth(vm: &Vm, from: VmSize, to: VmSize) -> Result<(), Refusal> {
+    let (name, slots) = (&vm.spec.name, vm.dimm_slots());
+    if vm.phase.owner().is_none() {
+        return Err(Refusal::wrong_phase(vm, format!("it is not running; change it with `pollux vm set {name}`")));
+    }
+    if from != vm.spec.size() {
+        return Err(Refusal::VmModified(name.clone()));
+    }
+    let max_vcpus = vm.spec.max_vcpus.unwrap_or(from.vcpus);
+    let (field, wanted, why) = if to.vcpus < from.vcpus {
+        ("vcpus", format!("{}", to.vcpus), format!("has {} and cannot shrink while it runs", from.vcpus))
+    } else if to.vcpus > max_vcpus {
+        ("vcpus", format!("{}", to.vcpus), format!("started with a --max-vcpus of {max_vcpus}"))
+    } else if to.memory_mib < from.memory_mib {
+        let why = format!("has {} MiB and cannot shrink while it runs", from.memory_mib);
+        ("memory", format!("{} MiB", to.memory_mib), why)
+    } else if slots.count == 0 && to.memory_mib != from.memory_mib {
+        ("memory", format!("{} MiB", to.memory_mib), "started without room for more (--max-memory)".into())
+    } else if slots.dimms_for(to.memory_mib).is_none() {
+        let (step, full) = (slots.dimm_mib, slots.full_mib());
+        let why = format!("grows from {} MiB in steps of {step} MiB, up to {full} MiB", from.memory_mib);
+        ("memory", format!("{} MiB", to.memory_mib), why)
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::invalid(
+        field,
+        format!("{wanted}; VM {name} {why}; anything else needs `pollux vm set` and a restart"),
+    ))
+}
+
+/// A pending change of the vCPUs or the memory stays as it is.
+fn resize(spec: &mut VmSpec, from: VmSize, to: VmSize) {
+    if spec.vcpus == from.vcpus {
+        spec.vcpus = to.vcpus;
+    }
+    if spec.memory_mib == from.memory_mib {
+        spec.memory_mib = to.memory_mib;
     }
 }
 
@@ -202,6 +254,7 @@ fn with_device(spec: &VmSpec, device: &HotpluggableDevice) -> VmSpec {
         HotpluggableDevice::Disk(volume) => spec.disks.push(AttachedDisk::data(*volume)),
         HotpluggableDevice::Iso(volume, drive) => spec.disks.push(AttachedDisk::iso(*volume, *drive)),
         HotpluggableDevice::Nic(nic) => spec.nics.push(nic.clone()),
+        HotpluggableDevice::Growth { from, to } => resize(&mut spec, *from, *to),
     }
     spec.assign_ports()
 }
@@ -213,7 +266,7 @@ fn next_with_device(next: &VmSpec, device: &HotpluggableDevice, now: &VmSpec) ->
         match device {
             HotpluggableDevice::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
             HotpluggableDevice::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
-            HotpluggableDevice::Iso(..) => {}
+            HotpluggableDevice::Iso(..) | HotpluggableDevice::Growth { .. } => {}
         }
     }
     with_device(&next, device)
@@ -245,6 +298,7 @@ impl VmSpec {
                 spec.disks.retain(|disk| disk.volume != *volume)
             }
             HotpluggableDevice::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
+            HotpluggableDevice::Growth { from, to } => resize(&mut spec, *to, *from),
         }
         spec.assign_ports()
     }

@@ -187,6 +187,8 @@ fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("tpm", old.tpm() != new.tpm()),
         ("secure-boot", old.secure_boot != new.secure_boot),
         ("windows", old.windows != new.windows),
+        ("max-vcpus", old.max_vcpus != new.max_vcpus),
+        ("max-memory", old.max_memory_mib != new.max_memory_mib),
         ("limits", old.limits != new.limits),
         ("rng", old.rng != new.rng),
         ("vmgenid", old.vmgenid != new.vmgenid),

@@ -35,6 +35,7 @@ impl LogEntryApplier<'_> {
             phase: VmOwnershipPhase::Stopped { cause: VmStopCause::New },
             failed_starts: 0,
             generation_id: None,
+            boot_memory_mib: None,
             since: now,
             created: now,
             protection: Protection::default(),

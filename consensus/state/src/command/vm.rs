@@ -376,10 +376,16 @@ impl VmCommand {
                 LARGE_GUESTS_SINCE
             }
             Self::ChangeVm { change, .. }
-                if change.rng == Some(true) || change.vmgenid == Some(true) || change.limits.is_some() =>
+                if change.rng == Some(true)
+                    || change.vmgenid == Some(true)
+                    || change.limits.is_some()
+                    || change.max_vcpus.is_some()
+                    || change.max_memory_mib.is_some() =>
             {
                 LARGE_GUESTS_SINCE
             }
+            Self::Plug { device: HotpluggableDevice::Growth { .. }, .. }
+            | Self::Unplug { device: HotpluggableDevice::Growth { .. }, .. } => LARGE_GUESTS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

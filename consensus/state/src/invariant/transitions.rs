@@ -197,7 +197,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let uuid = expected.uuid.or(new.spec.uuid.filter(|_| claimed));
     let expected = VmSpec { uuid, ..expected };
     let requested = matches!(&proposal.command, Command::Vm(VmCommand::ChangeVm { vm, .. }) if *vm == old.id);
-    let VmSpec { name, autostart, priority, limits, disks, nics, ports, .. } = &new.spec;
+    let VmSpec { name, autostart, priority, limits, disks, nics, ports, vcpus, memory_mib, .. } = &new.spec;
     let named = || VmSpec {
         name: name.clone(),
         autostart: *autostart,
@@ -214,7 +214,14 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
             Stopped { .. } => old.desired != DesiredVmState::Running,
             Moving { .. } | Arriving { .. } => false,
         };
-    let plugged = || VmSpec { disks: disks.clone(), nics: nics.clone(), ports: ports.clone(), ..old.spec.clone() };
+    let plugged = || VmSpec {
+        disks: disks.clone(),
+        nics: nics.clone(),
+        ports: ports.clone(),
+        vcpus: *vcpus,
+        memory_mib: *memory_mib,
+        ..old.spec.clone()
+    };
     let same = expected == new.spec
         || (requested && (old.phase.owner().is_none() || named() == new.spec))
         || (devices && plugged() == new.spec);

@@ -381,6 +381,8 @@ pub(super) fn spec(name: &str) -> VmSpec {
         rng: false,
         vmgenid: false,
         limits: None,
+        max_vcpus: None,
+        max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
     }
 }

@@ -411,6 +411,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         windows: true,
         rng: true,
         vmgenid: true,
+        max_vcpus: Some(u32::MAX),
+        max_memory_mib: Some(u64::MAX),
         limits: crate::vm_limits::VmLimits {
             iops: Some(u64::MAX),
             disk_bytes_per_s: Some(u64::MAX),

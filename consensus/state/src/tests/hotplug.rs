@@ -299,3 +299,32 @@ fn a_tpm_and_lockstep_exclude_each_other_only_below_level_7() {
     cluster.state.level = level;
     cluster.accept(N1, protect(Protection::Lockstep));
 }
+
+#[test]
+fn a_running_vm_grows_within_its_maximums() {
+    use crate::hot_add::VmSize;
+    let size = |vcpus, memory_mib| VmSize { vcpus, memory_mib };
+    let grow = |from, to| HotpluggableDevice::Growth { from, to };
+    let (small, large, machine) = (size(1, 1024), size(2, 1280), "pc-q35-10.0".to_string());
+    let spec =
+        VmSpec { vcpus: 1, memory_mib: 1024, max_vcpus: Some(4), max_memory_mib: Some(2048), machine, ..spec("web") };
+    assert!(VmSpec { machine: "pc-q35-7.2".to_string(), ..spec.clone() }.validate().is_err());
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
+    cluster.run_vm(spec, N1);
+    for (to, why) in
+        [(size(5, 1024), "--max-vcpus of 4"), (size(1, 512), "shrink"), (size(1, 1100), "steps of 128 MiB")]
+    {
+        cluster.refuse_with(N1, plug(grow(small, to)), why);
+    }
+    cluster.accept(N1, change_web(VmSpecChange { vcpus: Some(3), ..VmSpecChange::default() }));
+
+    cluster.accept(N1, plug(grow(small, large)));
+    cluster.refuse(N1, plug(grow(small, large)));
+    assert_eq!((cluster.web().spec.size(), cluster.web().dimm_slots().boot_mib), (large, 1024));
+    cluster.accept(N1, unplug(grow(small, large)));
+    assert_eq!(cluster.web().spec.size(), small);
+
+    cluster.accept(N1, plug(grow(small, large)));
+    cluster.stop_web(STOP);
+    assert_eq!((cluster.web().spec.size(), cluster.web().dimm_slots().boot_mib), (size(3, 1280), 1280));
+}

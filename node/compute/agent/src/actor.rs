@@ -581,7 +581,7 @@ impl VmActor {
                 }
             }
             VmEffect::Announce => self.worker.queue(HypervisorJob::Announce).await,
-            VmEffect::Propose { ticket, command } => self.propose(ticket, command),
+            VmEffect::Propose { ticket, command } => self.propose(ticket, *command),
             VmEffect::Withdraw { ticket } => {
                 if let Some(ask) = self.proposals.remove(&ticket) {
                     ask.cancel();
@@ -719,8 +719,18 @@ impl VmActor {
         self.machine += 1;
         let (events, reports) = mpsc::channel(GUEST_EVENTS_MAX);
         let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::feature_level::OFFLOADS_SINCE;
-        let request =
-            Box::new(GuestLaunchRequest { vm: self.vm, spec, generation, generation_id: None, from, offloads, events });
+        // The worker fills in these two, and the specification, from the state that the launch waits for.
+        let (generation_id, dimm_slots) = (None, pollux_state::hot_add::DimmSlots::new(spec.memory_mib, 0));
+        let request = Box::new(GuestLaunchRequest {
+            vm: self.vm,
+            spec,
+            generation,
+            generation_id,
+            dimm_slots,
+            from,
+            offloads,
+            events,
+        });
         self.worker.queue(HypervisorJob::Launch { number: self.machine, devices, request, reports }).await;
     }
 

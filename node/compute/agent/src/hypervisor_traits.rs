@@ -10,6 +10,7 @@ use pollux_replication::{
     ConsoleLog, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
 };
 use pollux_state::{
+    hot_add::DimmSlots,
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
     vm_generation_id::VmGenerationId,
@@ -112,6 +113,8 @@ pub struct GuestLaunchRequest {
     pub generation: Generation,
     /// The VM generation ID that its guest sees.
     pub generation_id: Option<VmGenerationId>,
+    /// Its slots for more memory.
+    pub dimm_slots: DimmSlots,
     /// The initial state of the guest.
     pub from: GuestInitialState,
     /// Its NICs offer checksum and segmentation offload. It can then only migrate to nodes that offer them too.

@@ -146,9 +146,9 @@ impl HypervisorWorkerState {
                 mut request,
                 reports,
             } => {
-                if let Some(Vm { spec, generation_id, .. }) = self.vm_as_of(request.vm, index).await {
-                    request.generation_id = generation_id;
-                    request.spec = without.map(|device| spec.without_device(&device)).unwrap_or(spec);
+                if let Some(vm) = self.vm_as_of(request.vm, index).await {
+                    (request.generation_id, request.dimm_slots) = (vm.generation_id, vm.dimm_slots());
+                    request.spec = without.map(|device| vm.spec.without_device(&device)).unwrap_or(vm.spec);
                     self.launch(number, *request, reports).await;
                 }
             }

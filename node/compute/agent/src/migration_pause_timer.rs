@@ -26,7 +26,9 @@ impl MigrationPauseTimer {
         let now = Some(Instant::now());
         match effect {
             VmEffect::Load => self.loading = now,
-            VmEffect::Propose { command: Command::Vm(VmCommand::Switchover { .. }), .. } => self.proposed = now,
+            VmEffect::Propose { command, .. } if matches!(**command, Command::Vm(VmCommand::Switchover { .. })) => {
+                self.proposed = now
+            }
             VmEffect::CommitToRun { .. } => self.resuming = now,
             _ => {}
         }

@@ -287,7 +287,8 @@ impl QemuMachineFactory {
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).
     async fn create_cgroup(&self, purpose: &str, request: &GuestLaunchRequest) -> GuestResult<Option<Arc<VmCgroup>>> {
         let Ok(groups) = &self.cgroups else { return Ok(None) };
-        let (name, vcpus) = (format!("{purpose}-{}", request.vm.0), request.spec.vcpus);
+        let (name, vcpus) =
+            (format!("{purpose}-{}", request.vm.0), request.spec.max_vcpus.unwrap_or(request.spec.vcpus));
         let (groups, memory_bytes) = (groups.clone(), video_memory_copy::memory_file_bytes(&request.spec));
         blocking(move || groups.create(&name, vcpus, memory_bytes).map_err(error_context("its control group")))
             .await
@@ -359,7 +360,8 @@ impl QemuMachineFactory {
             machine: spec.machine.clone(),
             cpu: spec.cpu.clone(),
             vcpus: spec.vcpus,
-            memory_bytes: spec.memory_mib << 20,
+            memory_bytes: request.dimm_slots.boot_mib << 20,
+            hot_add: hot_add_slots(request),
             memory: memory.fd().try_clone_to_owned().map_err(error_context("its memory"))?,
             boot,
             ports: spec.ports.is_some(),
@@ -400,6 +402,16 @@ impl QemuMachineFactory {
                 VirtioOptions::default()
             }
         }
+    }
+}
+
+fn hot_add_slots(GuestLaunchRequest { spec, dimm_slots, .. }: &GuestLaunchRequest) -> pollux_qemu::HotAddSlots {
+    pollux_qemu::HotAddSlots {
+        max_vcpus: spec.max_vcpus,
+        dimm_bytes: dimm_slots.dimm_mib << 20,
+        slots: dimm_slots.count,
+        dimms: dimm_slots.dimms_for(spec.memory_mib).unwrap_or(0),
+        reserved_bytes: spec.max_memory_mib.map_or(0, |max| max.saturating_sub(dimm_slots.boot_mib) << 20),
     }
 }
 

@@ -14,7 +14,11 @@ use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
-use crate::{GuestMemory, PAGE, PageSet, proc_maps::mappings_in, sys};
+use crate::{
+    GuestMemory, PAGE, PageSet,
+    proc_maps::{ProcMapsEntry, mappings_in},
+    sys,
+};
 
 /// Size of a huge page, in bytes. QEMU must map the memory at a multiple of it.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -45,8 +49,8 @@ pub enum HugePageProgress {
 #[derive(Debug)]
 pub struct HugePageCollapser {
     pidfd: OwnedFd,
-    /// The address of the memory in QEMU.
-    start: u64,
+    /// QEMU's mappings of the memory that can have huge pages.
+    mappings: Vec<ProcMapsEntry>,
     /// The huge pages that are done, by their number.
     collapsed: PageSet,
     /// The huge page at which the pass continues.
@@ -62,11 +66,20 @@ impl HugePageCollapser {
     pub fn new(pid: i32, memory: &GuestMemory) -> io::Result<Self> {
         // Before reading the mappings: a process that got the same number later would not map this file.
         let pidfd = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
-        let mappings = mappings_in(pid, memory.fd())?;
-        let mapping = mappings.iter().find(|mapping| mapping.file_offset == 0 && mapping.start.is_multiple_of(HUGE));
-        let mapping = mapping.ok_or_else(|| io::Error::other("QEMU has no aligned mapping of the guest's memory"))?;
-        let collapsed = PageSet::empty((mapping.end - mapping.start).min(memory.bytes()) / HUGE);
-        Ok(Self { pidfd, start: mapping.start, collapsed, next: 0, has_skipped: false })
+        let mut mappings = mappings_in(pid, memory.fd())?;
+        mappings.retain(|mapping| mapping.file_offset.is_multiple_of(HUGE) && mapping.start.is_multiple_of(HUGE));
+        if mappings.is_empty() {
+            return Err(io::Error::other("QEMU has no aligned mapping of the guest's memory"));
+        }
+        Ok(Self { pidfd, mappings, collapsed: PageSet::empty(memory.bytes() / HUGE), next: 0, has_skipped: false })
+    }
+
+    /// The address of a huge page in QEMU, if that maps all of it.
+    fn address(&self, page: u64) -> Option<u64> {
+        self.mappings.iter().find_map(|mapping| {
+            let address = mapping.start + (page * HUGE).checked_sub(mapping.file_offset)?;
+            (address + HUGE <= mapping.end).then_some(address)
+        })
     }
 
     /// Starts over, because dirty tracking has split the mappings.
@@ -83,7 +96,8 @@ impl HugePageCollapser {
         for _ in 0..STEP_PAGES {
             let Some(page) = self.next_candidate(memory) else { return Ok(self.end_pass()) };
             self.next = page + 1;
-            let Err(error) = sys::collapse(self.pidfd.as_fd(), self.start + page * HUGE, HUGE_PAGE_BYTES) else {
+            let collapse = |address| sys::collapse(self.pidfd.as_fd(), address, HUGE_PAGE_BYTES);
+            let Some(Err(error)) = self.address(page).map(collapse) else {
                 self.collapsed.insert(page);
                 continue;
             };

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use crate::{
     DeviceStateSaveError, QemuMachine, QmpError, RamBlockError,
     device_state::STATE_TIMEOUT,
+    hot_add::DIMM_BACKEND,
     machine_config::MEMORY_ID,
     qmp::PendingQmpReply,
     ram_block_addresses::{self, RamBlock},
@@ -76,6 +77,13 @@ pub(crate) struct DeviceCheckpointState {
     mode: CheckpointSaveMode,
     /// The guest was stopped for a checkpoint, so its next stop will probably be for another.
     expects_next: bool,
+}
+
+impl DeviceCheckpointState {
+    /// The machine is about to get RAM blocks, so its next checkpoint is a full state.
+    pub(crate) fn forget_prefix(&mut self) {
+        self.mode = CheckpointSaveMode::Probe;
+    }
 }
 
 /// The way in which a machine saves its next checkpoint.
@@ -285,7 +293,11 @@ impl QemuMachine {
         // A state in an unknown format still contains its video memory.
         let pages_end = RamSection::parse(full).map(|section| section.pages_end());
         let video = self.video().filter(|_| pages_end.is_some());
-        ram_blocks.retain(|block| block.name != MEMORY_ID && video.is_none_or(|it| it.address() != block.address));
+        ram_blocks.retain(|block| {
+            block.name != MEMORY_ID
+                && !block.name.starts_with(DIMM_BACKEND)
+                && video.is_none_or(|it| it.address() != block.address)
+        });
         if ram_blocks.iter().map(|block| block.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(DeviceCheckpointError::BlocksTooLarge);
         }

@@ -1,4 +1,4 @@
-//! Hotplug of disks and NICs, which needs root ports, and online disk resize.
+//! Hotplug of disks and NICs, which needs root ports; hot-add of vCPUs and memory; and online disk resize.
 
 use std::{os::fd::OwnedFd, time::Duration};
 
@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
+    hot_add::dimm,
     machine::{QemuMachine, QemuMachineStatus, REPLY_TIMEOUT},
     pci_devices::{self, DiskNbdSocket, NicTapFd, QemuDevice},
     qmp::QmpError,
@@ -91,6 +92,31 @@ impl QemuMachine {
             self.drop_netdev(slot).await;
         }
         plugged
+    }
+
+    /// Adds vCPUs and DIMMs until it has this many. Both are added in the order in which a new machine has them, so
+    /// that its state loads there.
+    ///
+    /// # Errors
+    /// See [`QmpError`]. It may have some of them then.
+    pub async fn grow(&self, vcpus: u32, dimms: u64) -> Result<(), QmpError> {
+        // Both bring RAM blocks.
+        self.checkpoints.lock().await.forget_prefix();
+        for slot in 0..dimms {
+            if !self.has_device(&format!("dimm{slot}")).await? {
+                self.add_device(&dimm(slot)).await?;
+            }
+        }
+        let reply = self.qmp().execute("query-hotpluggable-cpus", json!({}), REPLY_TIMEOUT).await?;
+        let mut cpus: Vec<&Value> = reply.as_array().into_iter().flatten().collect();
+        cpus.sort_by_key(|cpu| ["socket-id", "core-id", "thread-id"].map(|level| cpu["props"][level].as_u64()));
+        for (number, cpu) in (0..vcpus).zip(cpus).filter(|(_, cpu)| cpu.get("qom-path").is_none()) {
+            let mut device = cpu["props"].as_object().cloned().unwrap_or_default();
+            device
+                .extend([("driver".to_owned(), cpu["type"].clone()), ("id".to_owned(), json!(format!("cpu{number}")))]);
+            self.execute("device_add", device.into()).await?;
+        }
+        Ok(())
     }
 
     /// Asks the guest to release a device, unless it has ejected it. `false`: it is not running, and was not asked. It

@@ -28,6 +28,7 @@ pub mod fuzzing;
 mod guest_agent;
 mod host_cpu;
 mod host_info;
+mod hot_add;
 mod hotplug;
 mod machine;
 mod machine_config;
@@ -62,6 +63,7 @@ pub use device_state_layout::{DeviceStateLayout, DeviceStateLayoutError};
 pub use guest_agent::{GuestAgent, GuestAgentError};
 pub use host_cpu::HostCpuInfo;
 pub use host_info::{QemuVersion, QemuVersionError, kvm_usable, qemu_version, tsc, x86_64_level};
+pub use hot_add::HotAddSlots;
 pub use hotplug::DeviceSlot;
 pub use machine::{
     QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuStartError, SetVcpuThrottleError, VcpuStatsError,

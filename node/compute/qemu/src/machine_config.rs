@@ -12,6 +12,7 @@ use std::{
 use crate::{
     boot_files::{BootFiles, BootSource},
     guest_agent::CHANNEL,
+    hot_add::{DIMM_BACKEND, HotAddSlots, dimm},
     pci_devices::{self, CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions},
     video_memory::VIDEO_BYTES,
 };
@@ -114,9 +115,11 @@ pub struct MachineConfig {
     pub cpu: String,
     /// Virtual CPUs.
     pub vcpus: u32,
-    /// Size of the guest's memory, whole MiB.
+    /// Size of the guest's boot memory, whole MiB.
     pub memory_bytes: u64,
-    /// The guest's memory: a shared memory file of that size, which QEMU's user may reopen. With a screen it is
+    /// Room for more vCPUs and memory.
+    pub hot_add: HotAddSlots,
+    /// The guest's memory: a shared memory file for both, which QEMU's user may reopen. With a screen it is
     /// longer by [`VIDEO_BYTES`], which QEMU does not use.
     pub memory: OwnedFd,
     /// The source from which it boots. An incoming machine needs it too: the firmware must find it after a reset.
@@ -229,7 +232,7 @@ impl MachineConfig {
             return Err(MachineConfigError::MemorySize(self.memory_bytes));
         }
         let file_bytes = rustix::fs::fstat(&self.memory).map(|file| file.st_size);
-        let bytes = self.memory_bytes + if self.screen { VIDEO_BYTES } else { 0 };
+        let bytes = self.memory_bytes + self.hot_add.reserved_bytes + if self.screen { VIDEO_BYTES } else { 0 };
         if file_bytes != Ok(bytes.cast_signed()) {
             return Err(MachineConfigError::MemoryFile { bytes, file_bytes });
         }
@@ -291,17 +294,14 @@ impl MachineConfig {
         let accelerator = match self.accelerator {
             Accelerator::Kvm => "kvm",
             // With a thread each, a vCPU that remaps a device misdirects the MMIO of the others (ADR 0045).
-            Accelerator::Tcg if self.vcpus > 1 => "tcg,thread=single",
+            Accelerator::Tcg if self.hot_add.max_vcpus.unwrap_or(self.vcpus) > 1 => "tcg,thread=single",
             Accelerator::Tcg => "tcg",
         };
         line.with("-accel", accelerator);
         let hyper_v = if self.windows && self.accelerator == Accelerator::Kvm { HYPER_V } else { "" };
-        line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
-        line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
-        let (size, share) = (self.memory_bytes, if self.role == QemuLaunchPurpose::Trial { "off" } else { "on" });
-        let path = format!("/proc/self/fd/{memory}");
-        let backend = format!("id={MEMORY_ID},share={share},align={MEMORY_ALIGNMENT},size={size},mem-path={path}");
-        line.with("-object", format!("memory-backend-file,{backend}"));
+        let max_vcpus = self.hot_add.max_vcpus.map(|max| format!(",maxcpus={max}")).unwrap_or_default();
+        line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", format!("{}{max_vcpus}", self.vcpus));
+        self.add_memory(&mut line, *memory);
         // A guest that suspends itself would enter states that migration does not handle.
         let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
         line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
@@ -379,6 +379,33 @@ impl MachineConfig {
         line.0
     }
 
+    fn add_memory(&self, line: &mut QemuCommandBuilder, file: RawFd) {
+        let HotAddSlots { dimm_bytes, slots, dimms, .. } = self.hot_add;
+        let share = if self.role == QemuLaunchPurpose::Trial { "off" } else { "on" };
+        let backend = |id: &str, size: u64| {
+            format!(
+                "memory-backend-file,id={id},share={share},align={MEMORY_ALIGNMENT},size={size},mem-path=/proc/self/fd/{file}"
+            )
+        };
+        let slot_offset = |slot: u64| self.memory_bytes + slot * dimm_bytes;
+        let room = if slots == 0 {
+            String::new()
+        } else {
+            format!(",slots={slots},maxmem={}M", slot_offset(slots) / MEMORY_UNIT)
+        };
+        line.with("-m", format!("{}M{room}", self.memory_bytes / MEMORY_UNIT));
+        line.with("-object", backend(MEMORY_ID, self.memory_bytes));
+        for slot in 0..slots {
+            line.with(
+                "-object",
+                format!("{},offset={}", backend(&format!("{DIMM_BACKEND}{slot}"), dimm_bytes), slot_offset(slot)),
+            );
+        }
+        for slot in 0..dimms {
+            line.with("-device", dimm(slot).to_cli_arg());
+        }
+    }
+
     fn add_screen(&self, line: &mut QemuCommandBuilder, boots_by_firmware: bool) {
         // Keys queued in QEMU are not in the device state, so it must not delay them. Nor is its Caps Lock state, so it
         // must not sync that.
@@ -447,6 +474,7 @@ mod tests {
             cpu: "qemu64,+ssse3".to_owned(),
             vcpus: 2,
             memory_bytes: 64 << 20,
+            hot_add: HotAddSlots::default(),
             memory,
             boot: BootSource::Kernel { kernel: "/dev/null".into(), initrd: None, append: "a b,c".to_owned() },
             ports: false,

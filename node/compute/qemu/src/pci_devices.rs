@@ -96,7 +96,7 @@ pub(crate) struct QemuDevice {
 }
 
 impl QemuDevice {
-    fn new(driver: &'static str, properties: impl IntoIterator<Item = (&'static str, Value)>) -> Self {
+    pub(crate) fn new(driver: &'static str, properties: impl IntoIterator<Item = (&'static str, Value)>) -> Self {
         Self { driver, properties: properties.into_iter().collect() }
     }
 

@@ -206,7 +206,7 @@ fn start(launch: MachineConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
         groups: groups.into_iter().collect(),
         cgroup,
         identity: launch.identity,
-        threads: u64::from(launch.vcpus.saturating_add(THREAD_OVERHEAD)),
+        threads: u64::from(launch.hot_add.max_vcpus.unwrap_or(launch.vcpus).saturating_add(THREAD_OVERHEAD)),
         tracking: launch.tracking,
         ..ForkExecRequest::new(&name, &launch.binary, "qemu", arguments)
     };

@@ -539,7 +539,7 @@ impl VmCore {
         }
         let ticket = self.ticket();
         self.proposals.push(PendingProposal { ticket, command: command.clone(), since: self.now });
-        fx.push(VmEffect::Propose { ticket, command });
+        fx.push(VmEffect::Propose { ticket, command: command.into() });
     }
 
     /// Proposes `Leased` unless the log already records that this node runs the VM only under a lease (safety rule 6).

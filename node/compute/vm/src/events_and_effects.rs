@@ -1,6 +1,6 @@
 //! The inputs (events) and outputs (effects) of the VM state machine.
 
-use alloc::{string::String, vec::Vec};
+use alloc::{boxed::Box, string::String, vec::Vec};
 
 use pollux_state::{
     ApplyOutcome, Command,
@@ -243,7 +243,7 @@ pub enum VmEffect {
         /// Identifies the reply.
         ticket: VmEffectTicket,
         /// The change.
-        command: Command,
+        command: Box<Command>,
     },
     /// Stop retrying that proposal. It may still be applied.
     Withdraw {

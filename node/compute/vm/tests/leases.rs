@@ -14,7 +14,10 @@ fn newly_protected() -> (VmCoreTestRig, Effects) {
 fn owner_commits_to_lease_once_and_only_if_needed() {
     let (mut rig, fx) = newly_protected();
     assert!(rig.core.needs_lease());
-    assert!(matches!(&fx[..], [VmEffect::Propose { command: Command::Vm(VmCommand::Leased { .. }), .. }]), "{fx:?}");
+    assert!(
+        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::Leased { .. }))),
+        "{fx:?}"
+    );
     assert!(rig.reply(&fx, owned(5)).is_empty());
 
     rig.record.protection = Protection::None;

@@ -275,7 +275,10 @@ fn a_guest_that_hangs_is_not_handed_to_its_secondary() {
     assert!(rig.send(VmEvent::GuestHung).is_empty(), "it was just throttled for its copy");
     rig.wait(LIMITS.watchdog_grace_ms);
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(matches!(fx[..], [VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. }]), "{fx:?}");
+    assert!(
+        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::Hung { .. }))),
+        "{fx:?}"
+    );
     let fx = rig.reply(&fx, owned(6));
     assert!(!fx.iter().any(|effect| matches!(effect, VmEffect::HandOff { .. })), "{fx:?}");
     assert_eq!(rig.core.activity(), VmRoleActivityKind::Stopping);

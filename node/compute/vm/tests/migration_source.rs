@@ -439,7 +439,7 @@ fn abort_reason_includes_throttle_failure() {
 }
 
 fn reports_hang(fx: &Effects) -> bool {
-    fx.iter().any(|effect| matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. }))
+    fx.iter().any(|effect| matches!(effect, VmEffect::Propose { command, .. } if matches!(**command, Command::Vm(VmCommand::Hung { .. }))))
 }
 
 /// Its watchdog has expired and would not expire again at the target.

@@ -69,6 +69,8 @@ impl SingleNodeClusterLog {
             rng: false,
             vmgenid: false,
             limits: None,
+            max_vcpus: None,
+            max_memory_mib: None,
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });

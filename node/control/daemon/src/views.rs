@@ -166,6 +166,8 @@ impl ApiViewBuilder<'_> {
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             limits: spec_conversions::limits_to_api(spec.limits()),
             rng: spec.rng,
+            max_vcpus: spec.max_vcpus,
+            max_memory_mib: spec.max_memory_mib,
             generation_id: vm.generation_id.filter(|_| spec.vmgenid).map(|id| id.guid.to_string()),
             hotplug: spec.ports.is_some(),
             watchdog: spec_conversions::watchdog_to_api(spec.watchdog),

@@ -103,7 +103,7 @@ pub use self_healing::{
     ClusterSettingsView, HealingTaskState, HealingTaskView, RackView, SetClusterSettings, SetNodeRack,
 };
 pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
-pub use update_requests::{AcceptStaleReplicaRequest, RenameVolume, RestartVm, SetVolume};
+pub use update_requests::{AcceptStaleReplicaRequest, GrowVm, RenameVolume, RestartVm, SetVolume};
 pub use vm::{
     DeleteVm, Desired, NicView, ReleaseLostVmRequest, StartVm, StopVm, TakeBack, VmOwnershipPhaseView, VmRunStateView,
     VmSerialConsoleLog, VmView,

@@ -11,6 +11,18 @@ pub struct RestartVm {
     pub force: bool,
 }
 
+/// Add vCPUs or memory to a running VM. Omitted fields stay unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct GrowVm {
+    /// The new number of vCPUs, at most its `max_vcpus`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u32>,
+    /// The new memory in MiB, at most its `max_memory_mib`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<u64>,
+}
+
 /// Change a volume. No VM may be running with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -165,6 +165,12 @@ pub struct VmView {
     /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next start.
     #[serde(default)]
     pub uuid: Option<String>,
+    /// The number of vCPUs to which it can grow while it runs; `null`: it cannot.
+    #[serde(default)]
+    pub max_vcpus: Option<u32>,
+    /// The memory in MiB to which it can grow while it runs; `null`: it cannot.
+    #[serde(default)]
+    pub max_memory_mib: Option<u64>,
     /// Limits on its resources.
     #[serde(default)]
     pub limits: crate::VmLimits,

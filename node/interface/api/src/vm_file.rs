@@ -28,6 +28,12 @@ pub struct VmSpecFile {
     pub memory: Option<u64>,
     /// Number of vCPUs.
     pub vcpus: Option<u32>,
+    /// The memory to which it can grow while it runs, written like `memory`.
+    #[serde(default, rename = "max-memory", deserialize_with = "memory")]
+    pub max_memory: Option<u64>,
+    /// The number of vCPUs to which it can grow while it runs.
+    #[serde(rename = "max-vcpus")]
+    pub max_vcpus: Option<u32>,
     /// Path of the kernel image, as written.
     pub kernel: Option<String>,
     /// Path of the initial RAM disk, as written; empty: none.
@@ -150,6 +156,8 @@ impl From<VmSpecFile> for CreateVm {
             machine: file.machine.unwrap_or_default(),
             cpu: file.cpu.unwrap_or_default(),
             hotplug: file.hotplug,
+            max_vcpus: file.max_vcpus,
+            max_memory_mib: file.max_memory,
             rng: file.rng,
             vmgenid: file.vmgenid,
             watchdog: file.watchdog.unwrap_or_default(),
@@ -197,6 +205,8 @@ impl From<CreateVm> for VmSpecFile {
             machine: Some(vm.machine),
             cpu: Some(vm.cpu),
             hotplug: vm.hotplug,
+            max_vcpus: vm.max_vcpus,
+            max_memory: vm.max_memory_mib,
             rng: vm.rng,
             vmgenid: vm.vmgenid,
             watchdog: unless_default(vm.watchdog),

@@ -137,6 +137,12 @@ pub struct CreateVm {
     /// Enable hotplug of volumes and NICs; by default if the machine type supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hotplug: Option<bool>,
+    /// The number of vCPUs to which it can grow while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_vcpus: Option<u32>,
+    /// The memory in MiB to which it can grow while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_memory_mib: Option<u64>,
     /// Add a virtio random number generator; by default once all nodes support it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rng: Option<bool>,
@@ -242,6 +248,12 @@ pub struct SetVm {
     /// Use a local-time clock and Hyper-V enlightenments. Changes nothing else.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
+    /// The number of vCPUs to which it can grow while it runs; 0: it cannot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_vcpus: Option<u32>,
+    /// The memory in MiB to which it can grow while it runs; 0: it cannot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_memory_mib: Option<u64>,
     /// Add a virtio random number generator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rng: Option<bool>,
@@ -286,6 +298,8 @@ impl CreateVm {
             machine: changes.machine.unwrap_or(self.machine),
             cpu: changes.cpu.unwrap_or(self.cpu),
             hotplug: changes.hotplug.or(self.hotplug),
+            max_vcpus: changes.max_vcpus.or(self.max_vcpus).filter(|max| *max != 0),
+            max_memory_mib: changes.max_memory_mib.or(self.max_memory_mib).filter(|max| *max != 0),
             rng: changes.rng.or(self.rng),
             vmgenid: changes.vmgenid.or(self.vmgenid),
             watchdog: changes.watchdog.unwrap_or(self.watchdog),
@@ -325,6 +339,8 @@ impl CreateVm {
             machine: changed(&self.machine, &new.machine),
             cpu: changed(&self.cpu, &new.cpu),
             hotplug: changed(&self.hotplug, &new.hotplug).flatten(),
+            max_vcpus: changed(&self.max_vcpus, &new.max_vcpus).map(Option::unwrap_or_default),
+            max_memory_mib: changed(&self.max_memory_mib, &new.max_memory_mib).map(Option::unwrap_or_default),
             rng: changed(&self.rng, &new.rng).flatten(),
             vmgenid: changed(&self.vmgenid, &new.vmgenid).flatten(),
             watchdog: changed(&self.watchdog, &new.watchdog),

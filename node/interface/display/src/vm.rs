@@ -166,6 +166,10 @@ pub fn pending_changes(next: &SetVm) -> String {
     let all = [
         memory_mib.map(|memory| format!("{} of memory", mib(memory))),
         vcpus.map(|vcpus| format!("{vcpus} vCPUs")),
+        next.max_memory_mib.map(|max| {
+            if max == 0 { "no memory hot-add".to_owned() } else { format!("room for {} of memory", mib(max)) }
+        }),
+        next.max_vcpus.map(|max| if max == 0 { "no vCPU hot-add".to_owned() } else { format!("room for {max} vCPUs") }),
         cpu.as_ref().map(|cpu| format!("CPU model {cpu}")),
         machine.as_ref().map(|machine| format!("machine type {machine}")),
         path("kernel", kernel),

@@ -51,6 +51,7 @@ macro_rules! verbs {
                 // Not a parameter of the real requests: an older daemon would ignore it on some, and make the change.
                 Operator Query POST "/v1/vms/{name}/device-plans" plan_devices(name): PlanDevices -> VmPlan, "Dry run of adding or removing disks, NICs and ISOs";
                 Operator Start POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
+                Operator Write POST "/v1/vms/{name}/grow" grow_vm(name): GrowVm -> VmView, "Add vCPUs or memory to a running VM";
                 Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
                 Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
                 Operator Write POST "/v1/vms/{name}/insert" insert_iso(name): InsertIso -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
@@ -156,7 +157,7 @@ pub(crate) mod types {
         AbortChaosRequest, AcceptStaleReplicaRequest, AddNodeLink, AddNotifyChannel, AddPool, AddReplica, AddUser,
         AllowFaults, ApplyVm, AttachVolume, BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterSettingsView,
         ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume,
-        FailoverDrillRequest, FaultForecast, FaultView, GrowVolume, HealingView, ImportExportJobView, ImportVm,
+        FailoverDrillRequest, FaultForecast, FaultView, GrowVm, GrowVolume, HealingView, ImportExportJobView, ImportVm,
         ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
         LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
         PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest,

@@ -67,6 +67,8 @@ fn check_create_vm(request: CreateVm) {
         rng: false,
         vmgenid: false,
         limits: None,
+        max_vcpus: None,
+        max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
     };
     match spec.validate() {

@@ -274,6 +274,8 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         rng: false,
         vmgenid: false,
         limits: None,
+        max_vcpus: None,
+        max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {

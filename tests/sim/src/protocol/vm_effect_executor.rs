@@ -117,7 +117,7 @@ impl ProtocolSimWorld {
             VmEffect::Announce => self.announce(process, vm),
             VmEffect::Propose { ticket, command } => {
                 self.kill_before_commit(process, vm, &command);
-                self.propose(process, Some((vm, ticket)), command);
+                self.propose(process, Some((vm, ticket)), *command);
             }
             VmEffect::Withdraw { ticket } => {
                 if let Some(daemon) = self.daemon(process) {

@@ -21,7 +21,7 @@ const PAGES: u64 = VIDEO_BYTES / PAGE_BYTES as u64;
 
 /// The size of a VM's memory file.
 pub(super) fn memory_file_bytes(spec: &VmSpec) -> u64 {
-    (spec.memory_mib << 20) + if spec.screen { VIDEO_BYTES } else { 0 }
+    (spec.max_memory_mib.unwrap_or(spec.memory_mib) << 20) + if spec.screen { VIDEO_BYTES } else { 0 }
 }
 
 fn video_pages(memory: &GuestMemory) -> Range<u64> {

@@ -89,6 +89,7 @@ impl QemuFixture {
             cpu: "max".to_owned(),
             vcpus: 1,
             memory_bytes: memory.bytes(),
+            hot_add: Default::default(),
             memory: memory.fd().try_clone_to_owned().unwrap(),
             boot: format.boot(self.directory.path()),
             ports: false,

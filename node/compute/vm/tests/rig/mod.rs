@@ -157,7 +157,7 @@ pub fn read_ticket(fx: &Effects) -> Option<VmEffectTicket> {
 pub fn proposal(fx: &Effects) -> Option<(VmEffectTicket, &VmCommand)> {
     fx.iter().find_map(|effect| {
         let VmEffect::Propose { ticket, command } = effect else { return None };
-        let Command::Vm(command) = command else { panic!("not a VM command: {command:?}") };
+        let Command::Vm(command) = &**command else { panic!("not a VM command: {command:?}") };
         Some((*ticket, command))
     })
 }

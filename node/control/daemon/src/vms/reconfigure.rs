@@ -1,12 +1,13 @@
 //! API handlers that modify existing VMs and volumes.
 
 use pollux_api::{
-    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectIso, ErrorCode, Firmware, InsertIso, NodeView,
-    PlanDevices, PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
+    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectIso, ErrorCode, Firmware, GrowVm, InsertIso,
+    NodeView, PlanDevices, PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
+    hot_add::VmSize,
     id::{Generation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
@@ -65,6 +66,27 @@ impl Changes for DaemonApiService {
         let vm = find_vm(&state, name)?;
         let nic = self.build_nic(request, None)?;
         self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Add).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn grow_vm(&self, name: &str, request: GrowVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let from = vm.spec.size();
+        let to = VmSize {
+            vcpus: request.vcpus.unwrap_or(from.vcpus),
+            memory_mib: request.memory_mib.unwrap_or(from.memory_mib),
+        };
+        if to != from {
+            if to.memory_mib > from.memory_mib && vm.dimm_slots().dimms_for(to.memory_mib).is_some() {
+                let more = VmSpec { memory_mib: to.memory_mib - from.memory_mib, ..vm.spec.clone() };
+                let (owner, secondary) = vm.owner_and_secondary();
+                for host in owner.into_iter().chain(secondary) {
+                    migration_preflight::check_startable(&self.0, &more, host.node).await?;
+                }
+            }
+            self.change_device(vm, HotpluggableDevice::Growth { from, to }, HotplugAction::Add).await?;
+        }
         self.vm_view_by_name(name).await
     }
 

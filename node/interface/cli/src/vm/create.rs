@@ -82,6 +82,8 @@ pub(crate) struct CreateVmArgs {
     /// Number of vCPUs [default: 1; with --windows 2].
     #[arg(long, value_name = "COUNT")]
     vcpus: Option<u32>,
+    #[command(flatten)]
+    maximums: super::grow::VmMaximumArgs,
     /// Kernel image. Without one, the firmware boots the first volume.
     #[arg(long, value_name = "PATH")]
     kernel: Option<PathBuf>,
@@ -330,6 +332,8 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         machine: flags.machine,
         cpu: flags.cpu,
         hotplug: flags.no_hotplug.then_some(false),
+        max_vcpus: flags.maximums.max_vcpus,
+        max_memory_mib: flags.maximums.max_memory,
         rng: None,
         vmgenid: None,
         limits: flags.limits.into(),

@@ -10,7 +10,7 @@ use crate::{bandwidth_arg::rate, exit::CliError};
 #[group(skip)]
 pub(super) struct VmLimitArgs {
     /// Limit the requests per second of all disks together; `none` removes the limit.
-    #[arg(long, value_name = "COUNT", value_parser = count_or_none)]
+    #[arg(long, value_name = "COUNT", value_parser = count_or_none::<u64>)]
     iops: Option<u64>,
     /// Limit the bandwidth of all disks together, such as 200MB; or `none`.
     #[arg(long, value_name = "RATE", value_parser = rate_or_none)]
@@ -19,7 +19,7 @@ pub(super) struct VmLimitArgs {
     #[arg(long, value_name = "RATE", value_parser = rate_or_none)]
     net_bandwidth: Option<u64>,
     /// Share of a busy host's CPUs relative to other VMs, 1 to 10000 [default: 100].
-    #[arg(long, value_name = "WEIGHT", value_parser = count_or_none)]
+    #[arg(long, value_name = "WEIGHT", value_parser = count_or_none::<u64>)]
     cpu_weight: Option<u64>,
 }
 
@@ -30,12 +30,16 @@ impl From<VmLimitArgs> for VmLimits {
     }
 }
 
-fn is_none(text: &str) -> bool {
+pub(super) fn is_none(text: &str) -> bool {
     ["none", "unlimited", "0"].iter().any(|word| word.eq_ignore_ascii_case(text.trim()))
 }
 
-fn count_or_none(text: &str) -> Result<u64, CliError> {
-    if is_none(text) { Ok(0) } else { text.trim().parse().map_err(|_| CliError::usage("give a whole number, or none")) }
+pub(super) fn count_or_none<N: std::str::FromStr + Default>(text: &str) -> Result<N, CliError> {
+    if is_none(text) {
+        Ok(N::default())
+    } else {
+        text.trim().parse().map_err(|_| CliError::usage("give a whole number, or none"))
+    }
 }
 
 fn rate_or_none(text: &str) -> Result<u64, CliError> {

@@ -11,6 +11,7 @@ mod delete;
 mod export;
 mod failover;
 mod from_image;
+mod grow;
 mod installer;
 mod keys;
 mod limit_args;
@@ -59,6 +60,9 @@ pub(crate) enum VmSubcommand {
     /// Change a VM's memory, vCPUs, NICs, volumes, kernel or firmware.
     #[command(after_help = set::EXAMPLES)]
     Set(Box<set::SetVmArgs>),
+    /// Add vCPUs or memory to a running VM.
+    #[command(after_help = grow::HELP)]
+    Grow(grow::GrowVmArgs),
     /// Add or remove NICs.
     #[command(subcommand, arg_required_else_help = true)]
     Nic(nic::NicSubcommand),
@@ -163,6 +167,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Create(create) => Box::pin(create::run(context, *create)).await,
         VmSubcommand::Start(verb) => Box::pin(start(context, verb)).await,
         VmSubcommand::Stop(verb) => Box::pin(stop(context, verb)).await,
+        VmSubcommand::Grow(verb) => Box::pin(grow::grow(context, verb)).await,
         VmSubcommand::Restart(verb) => Box::pin(set::restart(context, verb)).await,
         VmSubcommand::Set(verb) => Box::pin(set::set(context, *verb)).await,
         VmSubcommand::Nic(verb) => Box::pin(nic::run(context, verb)).await,

@@ -29,7 +29,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --priority high             # first when its host dies
   pollux vm set web --iops 2000 --net-bandwidth 1Gbit
 
-Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. Limits apply immediately. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux volume attach` and `pollux vm nic add` work while it runs.";
+Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. Limits apply immediately. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux vm grow`, `pollux volume attach` and `pollux vm nic add` work while it runs.";
 
 pub(crate) const RESTART_HELP: &str = "The guest is shut down via the ACPI power button, and boots again with the \
     pending changes of `pollux vm set`. Its memory and connections are lost.";
@@ -110,6 +110,8 @@ struct VmSettingChangeArgs {
     /// Add a screen, a pointing device and two CD-ROM drives.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     screen: Option<bool>,
+    #[command(flatten)]
+    maximums: super::grow::VmMaximumArgs,
     /// Add a virtio random number generator.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     rng: Option<bool>,
@@ -227,6 +229,8 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         tpm: changes.tpm,
         tpm_state: changes.tpm_state,
         windows: changes.windows,
+        max_vcpus: changes.maximums.max_vcpus,
+        max_memory_mib: changes.maximums.max_memory,
         rng: changes.rng,
         vmgenid: changes.vmgenid,
         ..SetVm::default()

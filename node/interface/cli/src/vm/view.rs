@@ -80,6 +80,8 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     rows.extend(vm.operation.clone().map(|operation| ("operation", operation)));
     rows.push(("memory", mib(vm.memory_mib)));
     rows.push(("vcpus", format!("{} ({})", vm.vcpus, vm.cpu)));
+    rows.extend(vm.max_memory_mib.map(|max| ("max memory", mib(max))));
+    rows.extend(vm.max_vcpus.map(|max| ("max vcpus", max.to_string())));
     rows.push(("machine", vm.machine.clone()));
     rows.extend(vm.uuid.iter().map(|uuid| ("uuid", uuid.clone())));
     rows.extend(vm.next.iter().map(|next| ("next start", format!("with {}", pending_changes(next)))));

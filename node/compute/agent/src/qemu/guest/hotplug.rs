@@ -1,4 +1,4 @@
-//! Hotplug of disks, ISOs and NICs.
+//! Hotplug of disks, ISOs, NICs, vCPUs and memory.
 //!
 //! The cluster state lists a device for as long as the machine may have it (`pollux_state`, `apply/plugs`). In lockstep
 //! a volume joins the epochs before the guest gets its disk, and a device is kept until the secondary has an epoch
@@ -56,6 +56,17 @@ impl QemuGuest {
             HotpluggableDevice::Nic(nic) => {
                 let (nic, slot) = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).ok_or_else(not_in_spec)?;
                 self.plug_nic(generation, (nic, slot)).await
+            }
+            HotpluggableDevice::Growth { to, .. } => {
+                let dimms = self.dimm_slots.dimms_for(to.memory_mib).ok_or_else(not_in_spec)?;
+                let _running = self.lock_running().await?;
+                // After any failure it may have a part of them.
+                let grown = self.machine.grow(to.vcpus, dimms).await;
+                grown.map_err(|error| HotplugError::Unknown(error_context("its vCPUs and memory")(error)))?;
+                if let Ok(vcpus) = self.machine.vcpu_stats().await {
+                    self.lockstep().vcpus = Some(vcpus.into());
+                }
+                Ok(())
             }
         }
     }
@@ -131,6 +142,7 @@ impl QemuGuest {
                 self.machine.drop_netdev(slot).await;
                 self.nics.remove(nic.mac, &self.factory.roster.retired_counters).await;
             }
+            HotpluggableDevice::Growth { .. } => return Err(ReplicatedGuestError::new("a guest cannot shrink")),
         }
         Ok(())
     }

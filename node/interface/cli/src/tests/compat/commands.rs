@@ -98,6 +98,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("vm delete", "vm"),
     ("vm eject", "vm"),
     ("vm eject --dry-run", "vm-plan"),
+    ("vm grow", "vm"),
     ("vm insert", "vm"),
     ("vm insert --dry-run", "vm-plan"),
     ("vm screen", "nothing"),

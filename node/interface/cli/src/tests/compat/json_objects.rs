@@ -94,6 +94,7 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<InstallVm>("install-vm"),
         input::<InsertIso>("insert-disc"),
         input::<EjectIso>("eject-disc"),
+        input::<GrowVm>("grow-vm"),
         input::<ImportVolume>("import-volume"),
         input::<InjectFault>("inject-fault"),
         input::<SetNodeLabelsRequest>("label-node"),

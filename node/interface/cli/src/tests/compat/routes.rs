@@ -82,6 +82,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/vms", "create-vm", "vm"),
     ("POST /v1/installations", "install-vm", "transfer"),
     ("POST /v1/vms/{name}/eject", "eject-disc", "vm"),
+    ("POST /v1/vms/{name}/grow", "grow-vm", "vm"),
     ("POST /v1/vms/{name}/insert", "insert-disc", "vm"),
     ("POST /v1/vms/{name}/failover", "fail-over-vm", "vm"),
     ("POST /v1/vms/{name}/migrate", "migrate-vm", "operation"),
