@@ -89,7 +89,7 @@ struct CommonBenchOptions {
     #[arg(long, global = true)]
     json: bool,
     /// The directory of the test guest: vmlinuz and initrd.img.
-    #[arg(long, global = true, env = "GUEST", default_value = "deploy/guest/out")]
+    #[arg(long, global = true, env = "GUEST", default_value = "/usr/share/pollux/guest")]
     guest: PathBuf,
     /// The `pollux` binary to measure [default: next to this program].
     #[arg(long, global = true, env = "POLLUX")]
@@ -206,6 +206,7 @@ fn run(BenchCli { bench, common }: BenchCli) -> Result<ExitCode> {
         emit(&serde_json::to_string(&rows)?)?;
         verdicts.iter().for_each(|verdict| eprintln!("{verdict}"));
     } else {
+        emit(&format!("Pollux {} on {}\n", env!("CARGO_PKG_VERSION"), pollux_lab::host_summary()))?;
         emit(&table)?;
         emit("")?;
         verdicts.iter().try_for_each(|verdict| emit(verdict))?;

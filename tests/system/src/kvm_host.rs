@@ -9,9 +9,7 @@ use crate::{TestCluster, assert_succeeds, guest_image, node_resource_counts};
 /// # Panics
 /// If the test fails.
 pub fn under_kvm(body: impl FnOnce()) {
-    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let can_virtualise = cpuinfo.split_ascii_whitespace().any(|flag| flag == "vmx" || flag == "svm");
-    if can_virtualise && fs::File::open("/dev/kvm").is_ok() {
+    if pollux_lab::has_kvm() {
         return body();
     }
     let _built = guest_image::TestGuestBootFiles::build();

@@ -83,7 +83,7 @@ pub fn run(
 ) -> FinishedChaosRun {
     let (nodes, vms) = nodes_and_vms(&plan.config);
     let record = ChaosRunRecord {
-        place: format!("a lab of {} nodes on one machine", plan.config.nodes),
+        place: format!("a lab of {} nodes on one machine ({})", plan.config.nodes, pollux_lab::host_summary()),
         seed: plan.seed,
         limits: plan.limits,
         nodes,

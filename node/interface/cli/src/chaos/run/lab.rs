@@ -1,9 +1,6 @@
 //! A chaos run in a dedicated lab on this machine.
 
-use std::{
-    env,
-    path::{Path, PathBuf},
-};
+use std::{env, path::PathBuf};
 
 use pollux_api::CheckState;
 use pollux_chaos::{lab_run::run as play, options::ChaosRunOptions, signals::run_gracefully};
@@ -33,7 +30,8 @@ pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Resul
     prepare_outputs(&plan.out, &options)?;
     let (out, report) = (plan.out.clone(), move |line: &str| print_progress(format, line));
     report(&format!("seed {}; the report will be in {}", plan.seed, out.display()));
-    if !Path::new("/dev/kvm").exists() {
+    report(&pollux_lab::host_summary());
+    if !pollux_lab::has_kvm() {
         report("this machine has no KVM, so VMs boot slowly; `within` in a scenario allows them more time");
     }
 
