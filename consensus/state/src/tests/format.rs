@@ -402,7 +402,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         nics: vec![nic; NICS_MAX],
         machine: "m".repeat(MACHINE_MAX),
         cpu: "c".repeat(CPU_MAX),
-        disks: vec![AttachedDisk::data(VolumeId(u64::MAX)); DISKS_MAX],
+        // A volume belongs to one VM.
+        disks: vec![AttachedDisk::data(VolumeId(u64::MAX)); VOLUMES_MAX.div_ceil(VMS_MAX)],
         uuid: Some(SmbiosUuid::from_proposal(OpId([0xff; 16]))),
         watchdog: GuestWatchdogAction::Restart,
         priority: VmPlacementPriority::High,

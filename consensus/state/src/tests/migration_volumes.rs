@@ -215,7 +215,7 @@ fn invalid_volumes_are_refused_up_front() {
         (vec![data, data], "it is listed twice"),
         (vec![VolumeMigratingWithVm { from: R3, ..data }], "replica-3"),
         (vec![VolumeMigratingWithVm { version: 7, ..data }], "version"),
-        (vec![data; 9], "at most 8"),
+        (vec![data; 29], "at most 28"),
     ] {
         cluster.refuse_with(N1, with(along), expected);
     }

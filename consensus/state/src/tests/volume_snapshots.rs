@@ -164,9 +164,10 @@ fn a_rollback_changes_the_generation_id_and_a_restart_does_not() {
     let mut cluster = with_monday();
     let start = |cluster: &mut ClusterStateFixture| {
         cluster.accept(N1, set_desired(DesiredVmState::Running));
-        cluster.accept(N1, claim(cluster.web().generation.0, cluster.state.nodes[&N1].incarnation));
+        cluster.accept(N1, claim(cluster.web().generation.0, FIRST_RUN));
         let id = cluster.web().generation_id.expect("it has the device");
-        cluster.stop_web(STOP);
+        cluster.accept(N1, set_desired(STOP));
+        cluster.accept(N1, release(cluster.web().generation.0, FIRST_RUN, VmStopCause::Operator));
         id
     };
     cluster.stop_web(STOP);

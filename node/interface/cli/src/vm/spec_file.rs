@@ -80,7 +80,7 @@ mod tests {
           |
         2 | memmory = 512
           | ^^^^^^^
-        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `place`
+        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `place`, `limits`
         ");
 
         let failure = parse("memory = \"lots\"").unwrap_err();
