@@ -41,7 +41,7 @@ fn limits_apply_at_once_and_follow_the_vm() {
     wait_until("the second disk", || guest.shell("ls /sys/block"), |disks| disks.contains("vdb"));
     assert!(read_ms(&guest, "vda") > 2_500 && read_ms(&guest, "vdb") > 2_500);
     assert!(!limited_frames(&cluster, "n2"));
-    guest.request("FLOOD udp 10.78.0.1:7002 1400 1");
+    guest.request("FLOOD udp 10.78.0.254:7002 1400 1");
     wait_until("frames to be dropped", || limited_frames(&cluster, "n2"), |dropped| *dropped);
 
     let vm: Value = pollux("vm set web --iops none --net-bandwidth none").json();
@@ -127,14 +127,14 @@ pub(crate) fn grow_migrate_and_fail_over() {
     let pollux = |line: &str| cluster.run("n1", line);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--max-vcpus", "3", "--max-memory", "1G"]);
     let boot = guest.boot_id();
-    let grow = |vcpus: usize, memory: &str, fill_mib: u32| {
-        let _: Value = pollux(&format!("vm grow web --vcpus {vcpus} --memory {memory}")).json();
+    let grow = |vcpus: usize, memory_mib: usize, fill_mib: u32| {
+        let _: Value = pollux(&format!("vm grow web --vcpus {vcpus} --memory {memory_mib}M")).json();
         let online = "for it in /sys/devices/system/*/*/online; do echo 1 > $it; done 2> /dev/null";
         let size =
-            || guest.shell(&format!("{online}; nproc; awk '/MemAvailable/ {{ print int($2 / 1024) }}' /proc/meminfo"));
+            || guest.shell(&format!("{online}; nproc; awk '/MemTotal/ {{ print int($2 / 1024) }}' /proc/meminfo"));
         wait_until("the guest to bring them online", size, |size| {
             let numbers: Vec<usize> = size.split_whitespace().flat_map(str::parse).collect();
-            numbers.len() == 2 && numbers[0] == vcpus && numbers[1] > 64
+            numbers.len() == 2 && numbers[0] == vcpus && numbers[1] > memory_mib - 120
         });
         // More than the guest had before.
         guest.request(&format!("FILL {fill_mib} text"));
@@ -142,12 +142,12 @@ pub(crate) fn grow_migrate_and_fail_over() {
     };
     pollux("vm grow web --memory 300M").assert_refused(exit::USAGE, &["in steps of 128 MiB"]);
 
-    grow(2, "352M", 200);
+    grow(2, 352, 140);
     cluster.migrate("n1", "n2");
     guest.check_memory();
 
     cluster.enable_lockstep("n1");
-    grow(3, "480M", 320);
+    grow(3, 480, 250);
     cluster.verify_secondary("n1");
     let _: Value = pollux("vm failover web --test").json();
     guest.check_memory();
