@@ -71,7 +71,8 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &GuestBenchOptions) -> Result
         let file = testbed.files.join("disk");
         fs::File::create(&file)?.set_len(DISK_MIB << 20)?;
         let plain = BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source);
-        let machine = BenchQemuConfig { disk: Some(BenchQemuDisk::File(&file)), like_libvirt: true, ..plain };
+        let machine =
+            BenchQemuConfig { disk: Some(BenchQemuDisk::File(&file)), private_memory: true, io_thread: true, ..plain };
         let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
         testbed.wait_booted()?;
         boots.push((PEER, measure(testbed, qemu.pid(), options.seconds)?));

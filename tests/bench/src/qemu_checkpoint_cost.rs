@@ -52,6 +52,8 @@ enum BenchedQemuVariant {
     AllQueues,
     /// Virtio devices are notified through eventfds, as by default.
     Ioeventfd,
+    /// The same, and the disk has an I/O thread.
+    IoThread,
     /// The chipset lacks what no guest of Pollux needs: SATA, SMBus, HPET and VMware's port.
     Slim,
     /// The disk's server reads the guest's queue itself.
@@ -63,6 +65,7 @@ impl BenchedQemuVariant {
         match self {
             Self::AllQueues => "all-queues",
             Self::Ioeventfd => "ioeventfd",
+            Self::IoThread => "io-thread",
             Self::Slim => "slim",
             Self::VhostUserBlk => "vhost-user-blk",
         }
@@ -110,13 +113,14 @@ fn measure(testbed: &BenchTestbed, variant: Option<BenchedQemuVariant>) -> Resul
         chipset: if variant == Some(BenchedQemuVariant::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
         virtio: match variant {
             Some(BenchedQemuVariant::AllQueues) => ",ioeventfd=off",
-            Some(BenchedQemuVariant::Ioeventfd) if !can_shorten => "",
+            Some(BenchedQemuVariant::Ioeventfd | BenchedQemuVariant::IoThread) if !can_shorten => "",
             _ if !can_shorten => ",ioeventfd=off",
-            Some(BenchedQemuVariant::Ioeventfd) => ",migrate-extra=off",
+            Some(BenchedQemuVariant::Ioeventfd | BenchedQemuVariant::IoThread) => ",migrate-extra=off",
             Some(BenchedQemuVariant::Slim | BenchedQemuVariant::VhostUserBlk) | None => {
                 ",migrate-extra=off,ioeventfd=off"
             }
         },
+        io_thread: variant == Some(BenchedQemuVariant::IoThread),
         ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
     };
     let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;

@@ -36,14 +36,25 @@ pub(crate) struct BenchQemuConfig<'a> {
     /// Further options of the machine and of each virtio device, each with a comma before it.
     pub(crate) chipset: &'a str,
     pub(crate) virtio: &'a str,
-    /// Anonymous memory and an I/O thread for the disk, as libvirt sets them up.
-    pub(crate) like_libvirt: bool,
+    /// The memory is anonymous, as under libvirt.
+    pub(crate) private_memory: bool,
+    /// The disk has an I/O thread.
+    pub(crate) io_thread: bool,
 }
 
 impl BenchQemuConfig<'_> {
     /// One without a disk, with QEMU's defaults.
     pub(crate) fn plain(memory_mib: u32, role: QemuMigrationRole) -> Self {
-        Self { memory_mib, role, credentials: None, disk: None, chipset: "", virtio: "", like_libvirt: false }
+        Self {
+            memory_mib,
+            role,
+            credentials: None,
+            disk: None,
+            chipset: "",
+            virtio: "",
+            private_memory: false,
+            io_thread: false,
+        }
     }
 }
 
@@ -69,7 +80,7 @@ pub(super) fn qemu_argv(
     qmp: &Path,
     console: &Path,
 ) -> Vec<String> {
-    let BenchQemuConfig { memory_mib, role, credentials, disk, chipset, virtio, like_libvirt } = *machine;
+    let BenchQemuConfig { memory_mib, role, credentials, disk, chipset, virtio, private_memory, io_thread } = *machine;
     let mut line = vec![programs.qemu.to_string_lossy().into_owned()];
     let mut with = |flag: &str, value: String| line.extend([flag.to_owned(), value]);
     with("-name", "guest=bench".into());
@@ -81,7 +92,7 @@ pub(super) fn qemu_argv(
     with("-cpu", CPU.into());
     with("-smp", VCPUS.into());
     with("-m", format!("{memory_mib}M"));
-    let backend = if like_libvirt { "memory-backend-ram" } else { "memory-backend-memfd,share=on" };
+    let backend = if private_memory { "memory-backend-ram" } else { "memory-backend-memfd,share=on" };
     with("-object", format!("{backend},id=ram,size={memory_mib}M"));
     with("-global", "ICH9-LPC.disable_s3=1".into());
     with("-global", "ICH9-LPC.disable_s4=1".into());
@@ -98,7 +109,7 @@ pub(super) fn qemu_argv(
     with("-netdev", format!("tap,id=net0,ifname={tap},script=no,downscript=no,vhost=off"));
     with("-device", format!("virtio-net-pci,id=nic0,netdev=net0,mac={MAC},addr=0x8,romfile={virtio}"));
     let mut virtio_blk = format!("virtio-blk-pci,id=vd0,drive={DISK},addr=0x10,werror=stop,rerror=stop{virtio}");
-    if like_libvirt {
+    if io_thread {
         with("-object", "iothread,id=io0".into());
         virtio_blk += ",iothread=io0";
     }

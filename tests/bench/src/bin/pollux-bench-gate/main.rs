@@ -4,10 +4,12 @@
 //! and kernel fence, as in a daemon), and on QEMU's own TAP with and without the offload header, each with the standard
 //! MTU and with jumbo frames. The kernel and the guest count the frames that pass the TAP.
 
+mod without_guest;
+
 use std::{
     io::Write as _,
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    os::fd::{AsFd as _, AsRawFd as _},
+    os::fd::{AsRawFd as _, OwnedFd},
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::{
@@ -64,6 +66,9 @@ struct NicGateBenchCli {
     /// Only that case; may be given several times.
     #[arg(long = "case", value_parser = case)]
     cases: Vec<NicTrafficCase>,
+    /// Write frames in QEMU's place, to find the limit of the gate itself.
+    #[arg(long, conflicts_with = "cases")]
+    without_guest: bool,
     /// Print a JSON array of rows instead of the table.
     #[arg(long)]
     json: bool,
@@ -161,6 +166,9 @@ fn main() -> Result<()> {
     ip(&["link", "set", "lo", "up"])?;
 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
+    if cli.without_guest {
+        return print(&without_guest::run(&runtime, cli.runs, Duration::from_secs(cli.seconds))?, cli.json);
+    }
     let cases: Vec<NicTrafficCase> =
         CASES.into_iter().filter(|case| cli.cases.is_empty() || cli.cases.contains(case)).collect();
     let mut flows = Vec::new();
@@ -186,13 +194,16 @@ fn main() -> Result<()> {
             }
         }
     }
-    let rows = rows(&cases, &flows);
+    print(&rows(&cases, &flows), cli.json)
+}
+
+fn print(rows: &[BenchRow], json: bool) -> Result<()> {
     let mut out = std::io::stdout();
-    if cli.json {
+    if json {
         writeln!(out, "{}", serde_json::to_string(&rows)?)?;
     } else {
         writeln!(out, "{:15} {:16} {:>10} {:>10} {:>6}  PEER'S NAME", "CASE", "METRIC", "POLLUX", "PEER", "RATIO")?;
-        for BenchRow { case, metric, pollux, peer, peer_name, ratio } in &rows {
+        for BenchRow { case, metric, pollux, peer, peer_name, ratio } in rows {
             writeln!(out, "{case:15} {metric:16} {pollux:>10.1} {peer:>10.1} {ratio:>6.2}  {peer_name}")?;
         }
     }
@@ -229,20 +240,11 @@ impl NicGateBenchGuest {
         let mut inherited = None;
         let port = match backend {
             BenchedNicBackend::Gate => {
-                let _entered = runtime.enter();
-                let (ours, theirs) = runtime.block_on(NicPortQemuEndpoint::open(true))?;
+                let (port, theirs) = open_gate(runtime, mtu)?;
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
-                let number = theirs.as_fd().as_raw_fd();
-                command.args(["-netdev", &format!("tap,id=net0,fd={number}")]);
+                command.args(["-netdev", &format!("tap,id=net0,fd={}", theirs.as_raw_fd())]);
                 inherited = Some(theirs);
-                let tap = Tap::open(TAP, BRIDGE, mtu)?;
-                let fence = runtime.block_on(KernelNicFence::install(&tap, FENCE_TIMEOUT))?;
-                fence.stamp_request(1);
-                fence.unlock(1)?;
-                let config = NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
-                let port = NicPortTask::start(config, ours, tap, Some(fence), &TaskTracker::new());
-                runtime.block_on(port.open_gate(Generation(1)))?;
-                Some(NicFenceRenewer::start(port))
+                Some(port)
             }
             BenchedNicBackend::Tap | BenchedNicBackend::TapPlain => {
                 let header = if backend == BenchedNicBackend::Tap { "on" } else { "off" };
@@ -264,6 +266,20 @@ impl NicGateBenchGuest {
         GuestProbeConnection::wait((GUEST, TCP_PORT).into(), BOOT_TIMEOUT).context("the guest does not respond")?;
         Ok(machine)
     }
+}
+
+/// Starts a port on the bridge with its gate open. Returns it with QEMU's end of its wire.
+fn open_gate(runtime: &tokio::runtime::Runtime, mtu: u32) -> Result<(NicFenceRenewer, OwnedFd)> {
+    let _entered = runtime.enter();
+    let (ours, theirs) = runtime.block_on(NicPortQemuEndpoint::open(true))?;
+    let tap = Tap::open(TAP, BRIDGE, mtu)?;
+    let fence = runtime.block_on(KernelNicFence::install(&tap, FENCE_TIMEOUT))?;
+    fence.stamp_request(1);
+    fence.unlock(1)?;
+    let config = NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
+    let port = NicPortTask::start(config, ours, tap, Some(fence), &TaskTracker::new());
+    runtime.block_on(port.open_gate(Generation(1)))?;
+    Ok((NicFenceRenewer::start(port), theirs))
 }
 
 /// Renews a port's fence, as a live daemon does.
