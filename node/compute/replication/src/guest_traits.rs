@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_state::id::OpId;
+use pollux_vm::migration_messages::GuestClockTarget;
 use pollux_wire::{id::NodeId, limits::PAGE_BYTES, rpc_error_codes::error_chain};
 
 use super::{
@@ -113,6 +114,14 @@ pub trait ReplicableGuest: Send + Sync + 'static {
 
     /// The guest stays here after all: reclaims its volumes, if it may run. Call this before resuming it.
     async fn reclaim_volumes(&self) {}
+
+    /// Primary: what the guest's clock should show now, if that is known.
+    fn clock_target(&self) -> Option<GuestClockTarget> {
+        None
+    }
+
+    /// Standby: the primary's [`Self::clock_target`], which has just arrived.
+    fn inherit_clock_target(&self, _target: Option<GuestClockTarget>) {}
 
     /// CPU time used by each vCPU so far. Empty if unknown.
     fn vcpu_times(&self) -> Vec<Duration> {

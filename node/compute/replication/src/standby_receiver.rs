@@ -424,7 +424,10 @@ impl ReplicationSinkSession {
                     let refused = self.trial_error(self.standby()?.try_state(state).await).map(|why| why.to_string());
                     send_message(send, &MessageToSource::Tried { refused }).await?;
                 }
-                MessageToTarget::Epoch { epoch, frames, difference, slice, .. } => {
+                MessageToTarget::Epoch { epoch, frames, difference, slice, clock, .. } => {
+                    if let Ok(standby) = self.standby() {
+                        standby.inherit_clock_target(clock);
+                    }
                     // The sender may die in the middle.
                     self.with_heartbeat_timeout(true, &last, self.wait_for_frames(frames)).await?;
                     let (console, may_hotplug) = (std::mem::take(&mut console), header.traces.is_some());

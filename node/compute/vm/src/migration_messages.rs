@@ -106,6 +106,9 @@ pub enum MessageToTarget {
         /// Checksums of a part of the guest's memory as of this epoch. Answer: [`MessageToSource::Compared`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         slice: Option<PageChecksums>,
+        /// What the guest's clock should show now, if its guest agent responds.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        clock: Option<GuestClockTarget>,
     },
     /// Lockstep: the primary's heartbeat, sent periodically while there is no other message.
     Alive,
@@ -159,6 +162,16 @@ pub struct MigrationStandbyDevices {
     pub index: u64,
     /// A device to omit because the guest has released it.
     pub without: Option<HotpluggableDevice>,
+}
+
+/// The time that a guest's clock would show without its pauses. A secondary needs it to correct, after a failover, what
+/// the primary had not corrected yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestClockTarget {
+    /// Microseconds since 1970.
+    pub time_us: u64,
+    /// The most by which the clock in this epoch's state is behind, in milliseconds.
+    pub lag_ms_max: u64,
 }
 
 /// Checksums of consecutive pages.

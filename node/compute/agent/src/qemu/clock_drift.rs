@@ -3,10 +3,13 @@
 //! Only monotonic clocks are used: wall-clock time is the guest's concern, and the host's may be wrong. Some guest
 //! clocks keep running during a pause, so on one host the clock is compared with its last reading. That only shows
 //! whether it lost time. The amount comes from the pauses, which preserves NTP's adjustments in the guest. A guest
-//! loaded into a new machine always had its clock stopped.
+//! loaded into a new machine always had its clock stopped. A lockstep secondary inherits the primary's reading, so that
+//! a failover forgets no loss.
 
 use std::time::Duration;
 
+use pollux_replication::millis;
+use pollux_vm::migration_messages::GuestClockTarget;
 use rustix::time::ClockId;
 use tokio::time::Instant;
 
@@ -40,6 +43,12 @@ pub(super) struct GuestClockDrift {
     arrived: Option<Instant>,
     /// The reading from which the loss counts: the last one after which nothing was left to correct.
     baseline: Option<GuestClockReading>,
+    /// When the last pause began.
+    last_pause: Option<Instant>,
+    /// When the clock was last read.
+    last_read: Option<Instant>,
+    /// In a standby: the primary's last target, and when it arrived.
+    inherited: Option<(GuestClockTarget, Instant)>,
 }
 
 /// A sum of pauses. Each lasted at least from one QEMU event to the next, and at most as long as the commands took,
@@ -83,7 +92,20 @@ impl GuestClockReading {
 impl GuestClockDrift {
     /// The guest is about to pause, unless already paused.
     pub(super) fn on_pause(&mut self) {
-        self.since.get_or_insert_with(Instant::now);
+        self.last_pause = Some(*self.since.get_or_insert_with(Instant::now));
+    }
+
+    /// What the clock should show now, and how far behind it may have been since the last pause began. `None`: it was
+    /// not read lately, and may have been set inside the guest.
+    pub(super) fn target(&self) -> Option<GuestClockTarget> {
+        let baseline = self.baseline.filter(|_| self.last_read.is_some_and(|at| at.elapsed() <= UNTOUCHED_MAX))?;
+        let lag = self.paused.since(baseline.paused).max + self.last_pause?.elapsed();
+        Some(GuestClockTarget { time_us: baseline.now().as_micros().try_into().ok()?, lag_ms_max: millis(lag) })
+    }
+
+    /// The primary's [`Self::target`] has just arrived.
+    pub(super) fn inherit(&mut self, target: Option<GuestClockTarget>) {
+        self.inherited = target.map(|target| (target, Instant::now()));
     }
 
     /// The guest comes from another machine, and has been paused `since` then.
@@ -96,9 +118,17 @@ impl GuestClockDrift {
         let Some(since) = self.since.take() else { return };
         let took = since.elapsed();
         if std::mem::take(&mut self.migrated) {
-            self.missed += took;
-            self.arrived = Some(Instant::now());
-            self.paused = self.paused.plus(TotalGuestPauseTime::exactly(took));
+            let mut lost = TotalGuestPauseTime::exactly(took);
+            if let Some((GuestClockTarget { time_us, lag_ms_max }, at)) = self.inherited.take() {
+                let guest_time = Duration::from_micros(time_us);
+                (self.baseline, self.last_read) =
+                    (Some(GuestClockReading { guest_time, at, paused: self.paused }), Some(at));
+                lost.max = took.max(Duration::from_millis(lag_ms_max) + at.elapsed());
+            } else {
+                self.missed += took;
+                self.arrived = Some(Instant::now());
+            }
+            self.paused = self.paused.plus(lost);
             return;
         }
         // Otherwise the host's time of day was set meanwhile.
@@ -111,9 +141,12 @@ impl GuestClockDrift {
         self.since.map(|since| monotonic().saturating_sub(since.elapsed()))
     }
 
-    /// The guest's clock showed this time `at` that moment. Returns the loss, and the time that the clock has to show instead;
-    /// `None`: there is nothing to correct.
-    pub(super) fn read(&mut self, guest_time: Duration, at: Instant) -> Option<(Duration, GuestClockReading)> {
+    /// The guest's clock showed this time at some moment since it was `asked`. Returns the loss, and the time that the
+    /// clock has to show instead; `None`: there is nothing to correct.
+    pub(super) fn read(&mut self, guest_time: Duration, asked: Instant) -> Option<(Duration, GuestClockReading)> {
+        let error = asked.elapsed() / 2;
+        let at = asked + error;
+        self.last_read = Some(at);
         let now = GuestClockReading { guest_time, at, paused: self.paused };
         let missed = std::mem::take(&mut self.missed);
         let touched = self.arrived.is_none_or(|arrived| at.saturating_duration_since(arrived) > UNTOUCHED_MAX);
@@ -132,17 +165,18 @@ impl GuestClockDrift {
         }
         let behind = (baseline.guest_time + age).saturating_sub(guest_time);
         // The clock keeps running during pauses, or was set inside the guest.
-        if behind < min / 2 || behind > max + UNEXPLAINED_MAX {
+        if behind + error < min / 2 || behind > max + error + UNEXPLAINED_MAX {
             self.baseline = Some(now);
             return None;
         }
-        let lost = behind.saturating_sub(age / NTP_SLEW_DIVISOR).clamp(min, max);
+        let lost = behind.saturating_sub(age / NTP_SLEW_DIVISOR).clamp(min.saturating_sub(error), max + error);
         Some((lost, GuestClockReading { guest_time: guest_time + lost, ..now }))
     }
 
-    /// The guest's clock has been set to this time.
+    /// The guest's clock has been set to this time. It may be behind by as long as the request took.
     pub(super) fn on_clock_set(&mut self, baseline: GuestClockReading) {
-        self.baseline = Some(baseline);
+        self.baseline = Some(GuestClockReading { paused: self.paused, ..baseline });
+        self.paused.max += baseline.at.elapsed();
     }
 }
 
@@ -266,6 +300,48 @@ mod tests {
         assert_eq!(guest.correct(), ms(800));
         guest.run_for(ms(2_000)).await;
         assert_eq!(guest.correct(), ms(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failover_forgets_no_loss() {
+        for (inherits, corrected) in [(true, ms(1_000)), (false, ms(500))] {
+            let mut guest = Guest::new();
+            guest.correct();
+            guest.pause_for(ms(300)).await;
+            guest.run_for(ms(100)).await;
+            // The last epoch, which takes long to send.
+            guest.pause_for(ms(10)).await;
+            tokio::time::sleep(ms(190)).await;
+
+            let target = guest.lost.target().filter(|_| inherits);
+            guest.lost = GuestClockDrift::default();
+            guest.lost.inherit(target);
+            guest.lost.on_arrival(Instant::now());
+            tokio::time::sleep(ms(500)).await;
+            guest.lost.on_resume(None);
+
+            assert!(guest.correct().abs_diff(corrected) < ms(1));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_guest_agent_leaves_no_lag() {
+        let mut guest = Guest::new();
+        guest.correct();
+        let (began, showed) = (Instant::now(), guest.guest_time);
+        for _ in 0..10 {
+            guest.pause_for(ms(500)).await;
+            let (asked, guest_time) = (Instant::now(), guest.guest_time);
+            guest.run_for(ms(300)).await;
+            let (_, baseline) = guest.lost.read(guest_time, asked).expect("a loss");
+            let sent = baseline.now();
+            guest.run_for(ms(200)).await;
+            guest.guest_time = sent;
+            guest.lost.on_clock_set(baseline);
+        }
+        guest.pause_for(ms(500)).await;
+        guest.correct();
+        assert!(began.elapsed().abs_diff(guest.guest_time - showed) < ms(10));
     }
 
     #[tokio::test(start_paused = true)]

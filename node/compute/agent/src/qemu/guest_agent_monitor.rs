@@ -15,8 +15,6 @@ use super::{
 };
 use crate::host_ms;
 
-/// Maximum latency of a usable clock reading.
-const CLOCK_READ_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// Interval between checks of a guest that is halted again and again, or whose file systems are to be thawed,
 const FAST_POLL: Duration = Duration::from_secs(1);
 /// of a guest without an answer, which may be booting,
@@ -154,11 +152,11 @@ impl GuestAgentMonitor {
         };
         *self.unresponsive_since.lock() = None;
         let took = asked.elapsed();
-        let lost = guest.run.with_clock(|lost| lost.read(clock, asked + took / 2));
-        // A slow reply leaves the time of the reading too uncertain.
-        let is_imprecise = lost.is_some_and(|(lost, _)| took >= lost.min(CLOCK_READ_LATENCY_MAX));
+        let lost = guest.run.with_clock(|lost| lost.read(clock, asked));
+        // A request that takes longer than the loss would set the clock back.
+        let is_too_slow = lost.is_some_and(|(lost, _)| took >= lost);
         match lost {
-            Some(_) if is_imprecise => {}
+            Some(_) if is_too_slow => {}
             Some((lost, target)) => {
                 tracing::debug!(vm, ?lost, "setting the guest's clock");
                 if set_clock(agent, vm, target).await {
@@ -177,7 +175,7 @@ impl GuestAgentMonitor {
             });
             *self.report.lock() = Some(GuestAgentReport { addresses, at: Instant::now() });
         }
-        if is_imprecise || guest.is_in_lockstep() { FAST_POLL } else { IDLE_POLL }
+        if is_too_slow || guest.is_in_lockstep() { FAST_POLL } else { IDLE_POLL }
     }
 }
 

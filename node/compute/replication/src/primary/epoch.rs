@@ -327,7 +327,8 @@ impl PrimarySession {
         let sending = async {
             let mut control = connection.control.lock().await;
             self.console_sent.store(send_console(&mut control, console).await?, Ordering::Relaxed);
-            let epoch = MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
+            let clock = self.guest.clock_target();
+            let epoch = MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice, clock };
             send_message(&mut control, &epoch).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };

@@ -23,7 +23,7 @@ use pollux_state::{
     id::{NodeId, OpId},
     limits::PAIR_FENCE_MS,
 };
-use pollux_vm::VmEffectTicket;
+use pollux_vm::{VmEffectTicket, migration_messages::GuestClockTarget};
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::time::Instant;
 
@@ -148,6 +148,14 @@ impl ReplicableGuest for QemuGuest {
             // The guest notices, and stalls or is restarted.
             tracing::error!(vm = self.machine.name(), %error, "cannot take back the disks of a guest that stays");
         }
+    }
+
+    fn clock_target(&self) -> Option<GuestClockTarget> {
+        self.run.with_clock(|clock| clock.target())
+    }
+
+    fn inherit_clock_target(&self, target: Option<GuestClockTarget>) {
+        self.run.with_clock(|clock| clock.inherit(target));
     }
 
     fn vcpu_times(&self) -> Vec<Duration> {
