@@ -361,7 +361,9 @@ impl Mirror {
         digests.retain(|id, _| self.is_healthy(*id) || self.new_replica() == Some(*id));
         let Some((authority, repair)) = self.comparison.as_ref().map(|it| (it.authority, it.repair)) else { return };
         let reference = digests.get(&authority).or(digests.values().next()).copied();
-        let Some(reference) = reference else {
+        // The last member stays in the set when it fails, so nothing else would show that it took no part.
+        let has_both_sides = self.new_replica().is_none_or(|new| digests.contains_key(&new) && digests.len() > 1);
+        let Some(reference) = reference.filter(|_| has_both_sides) else {
             return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx);
         };
         let differs = digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id);

@@ -97,6 +97,20 @@ fn comparison_follows_the_copy_and_ends_after_the_join() {
 }
 
 #[test]
+fn new_replica_is_not_compared_with_itself() {
+    let mut harness = filling();
+    run_until_idle(&mut harness, SIZE);
+    harness.take_results();
+    harness.commit_set(2, &[R1, R2]);
+
+    harness.send(MirrorInput::Disconnected { replica: R1, reason: "its disk failed".into() });
+    harness.pending.retain(|(replica, ..)| *replica != R1);
+    harness.send_digest(R2, 0);
+
+    assert_eq!(harness.take_results(), [(SIZE - COPY..SIZE, Err(ReplicaCompareError::NoDigest))]);
+}
+
+#[test]
 fn comparison_behind_the_copy_is_void_if_the_new_replica_fails() {
     let mut harness = filling();
     run_until_idle(&mut harness, SIZE);
