@@ -34,6 +34,12 @@ pub fn huge_pages_enabled() -> bool {
         && setting("shmem_enabled").is_ok_and(|choices| !choices.contains("[deny]"))
 }
 
+/// True if less than 5% of the host's memory is available.
+fn is_short_of_memory(meminfo: &str) -> bool {
+    let kib = |field| meminfo.split_once(field)?.1.split_whitespace().next()?.parse::<u64>().ok();
+    kib("MemAvailable:").zip(kib("MemTotal:")).is_some_and(|(available, total)| available < total / 20)
+}
+
 /// The state of a pass over the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HugePageProgress {
@@ -93,17 +99,24 @@ impl HugePageCollapser {
     /// # Errors
     /// The process has exited, or this one lacks `CAP_SYS_NICE`.
     pub fn step(&mut self, memory: &GuestMemory) -> io::Result<HugePageProgress> {
+        // Collapsing fills holes and swaps pages in, which must not push other guests out.
+        if is_short_of_memory(&std::fs::read_to_string("/proc/meminfo")?) {
+            self.has_skipped = true;
+            return Ok(self.end_pass());
+        }
         for _ in 0..STEP_PAGES {
             let Some(page) = self.next_candidate(memory) else { return Ok(self.end_pass()) };
             self.next = page + 1;
             let collapse = |address| sys::collapse(self.pidfd.as_fd(), address, HUGE_PAGE_BYTES);
-            let Some(Err(error)) = self.address(page).map(collapse) else {
+            // After `EINVAL` another attempt would fail too.
+            let error = self.address(page).and_then(|address| collapse(address).err());
+            let Some(error) = error.filter(|error| Errno::from_io_error(error) != Some(Errno::INVAL)) else {
                 self.collapsed.insert(page);
                 continue;
             };
             self.has_skipped = true;
             match Errno::from_io_error(&error) {
-                Some(Errno::AGAIN | Errno::INVAL | Errno::INTR) => {}
+                Some(Errno::AGAIN | Errno::INTR) => {}
                 // The host or the VM's control group is short of memory, so the rest would fail too.
                 Some(Errno::NOMEM | Errno::BUSY) => return Ok(self.end_pass()),
                 _ => return Err(error),
@@ -127,5 +140,17 @@ impl HugePageCollapser {
                 return Some(open);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_short_of_memory_below_five_percent() {
+        let is_short =
+            |kib| is_short_of_memory(&format!("MemTotal:  2000 kB\nMemFree:  1 kB\nMemAvailable:  {kib} kB\n"));
+        assert_eq!([99, 100].map(is_short), [true, false]);
     }
 }

@@ -37,9 +37,9 @@ impl QemuGuest {
 
     async fn collapse_forever(&self) -> GuestResult<()> {
         let (mut collapser, mut collapsed_bytes): (Option<HugePageCollapser>, _) = (None, None);
-        let (mut delay, mut last_paired) = (POLL_INTERVAL, Instant::now());
+        let (mut delay, mut retry_at, mut last_paired) = (POLL_INTERVAL, Instant::now(), Instant::now());
         loop {
-            sleep(delay).await;
+            sleep(POLL_INTERVAL).await;
             // A standby is tracked before it has a reader, so that a takeover need not wait.
             if self.is_standby.load(Ordering::Acquire) || !self.run.may_run() {
                 last_paired = Instant::now();
@@ -53,18 +53,21 @@ impl QemuGuest {
             if tracker.is_tracking() {
                 blocking(move || tracker.stop_if_unread()).await?;
                 collapser.iter_mut().for_each(HugePageCollapser::reset);
-                collapsed_bytes = None;
+                (collapsed_bytes, delay, retry_at) = (None, POLL_INTERVAL, Instant::now());
             } else {
                 drop(tracker);
             }
             // Swapping does not change this figure, so nothing is swapped in for the sake of huge pages.
             let allocated = Some(self.memory.allocated_bytes().map_err(error_context("its memory"))?);
-            if allocated == collapsed_bytes || !huge_pages_enabled() {
+            if allocated == collapsed_bytes || Instant::now() < retry_at || !huge_pages_enabled() {
                 continue;
             }
             match self.collapse(&mut collapser).await? {
                 HugePageProgress::Complete => (collapsed_bytes, delay) = (allocated, POLL_INTERVAL),
-                HugePageProgress::Incomplete => delay = RETRY_DELAY_MAX.min(delay * 2),
+                HugePageProgress::Incomplete => {
+                    delay = RETRY_DELAY_MAX.min(delay * 2);
+                    retry_at = Instant::now() + delay;
+                }
                 HugePageProgress::Unfinished => {}
             }
         }
