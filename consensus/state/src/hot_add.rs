@@ -4,10 +4,14 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The most memory to which a VM can grow. Its CPU addresses 1 TiB, which also holds the DIMMs' alignment and PCI devices.
+pub(crate) const HOT_ADD_MIB_MAX: u64 = 896 << 10;
 /// The most DIMMs of a VM. Dirty tracking scans each one separately.
 const DIMMS_MAX: u64 = 32;
 /// The smallest unit in which Linux brings memory online.
 const DIMM_MIB_MIN: u64 = 128;
+/// From this much boot memory on, that unit is up to 2 GiB.
+const LARGE_GUEST_MIB: u64 = 62 << 10;
 
 /// The vCPUs and memory of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +38,8 @@ impl DimmSlots {
     #[must_use]
     pub fn new(boot_mib: u64, max_mib: u64) -> Self {
         let headroom = max_mib.saturating_sub(boot_mib);
-        let dimm_mib = headroom.div_ceil(DIMMS_MAX).next_power_of_two().max(DIMM_MIB_MIN);
+        let smallest = if boot_mib < LARGE_GUEST_MIB { DIMM_MIB_MIN } else { 2048 };
+        let dimm_mib = headroom.div_ceil(DIMMS_MAX).next_power_of_two().max(smallest);
         Self { boot_mib, dimm_mib, count: headroom / dimm_mib }
     }
 
@@ -62,6 +67,7 @@ mod tests {
         assert_eq!(slots(2048, 0), Some((128, 0, 2048)));
         assert_eq!(slots(224, 512), Some((128, 2, 480)));
         assert_eq!(slots(4096, 16_384), Some((512, 24, 16_384)));
+        assert_eq!(slots(64 << 10, 96 << 10), Some((2048, 16, 96 << 10)));
         assert_eq!(slots(1024, 1 << 20), Some((32_768, 31, 1024 + 31 * 32_768)));
     }
 }

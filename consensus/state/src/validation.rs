@@ -8,6 +8,7 @@ use alloc::{
 use core::net::SocketAddr;
 
 use crate::{
+    hot_add::HOT_ADD_MIB_MAX,
     limits::{
         APPEND_MAX, BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, MACHINE_MAX,
         MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
@@ -90,8 +91,10 @@ impl VmSpec {
         let Some(max) = self.max_memory_mib else { return Ok(()) };
         let version = self.machine.rsplit('-').next().and_then(|version| version.split_once('.'));
         let version = version.and_then(|(major, minor)| Some((major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?)));
-        let why = if !(self.memory_mib..=*MEMORY_MIB.end()).contains(&max) {
-            format!("{max} MiB; give {} to {} MiB, or none", self.memory_mib, MEMORY_MIB.end())
+        let why = if max < self.memory_mib {
+            format!("{max} MiB is less than the memory; give at least {} MiB, or none", self.memory_mib)
+        } else if max > HOT_ADD_MIB_MAX {
+            format!("{max} MiB; give at most {HOT_ADD_MIB_MAX} MiB, or none")
         } else if !self.memory_mib.is_multiple_of(2) {
             // DIMMs follow it in the memory file, and must begin at a huge page.
             format!("it needs an even number of MiB as the memory, and not {}", self.memory_mib)

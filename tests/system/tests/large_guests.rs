@@ -125,7 +125,12 @@ fn vcpus_and_memory_grow_and_survive_migration_and_failover() {
 pub(crate) fn grow_migrate_and_fail_over() {
     let cluster = TestCluster::start(3);
     let pollux = |line: &str| cluster.run("n1", line);
-    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--max-vcpus", "3", "--max-memory", "1G"]);
+    cluster.add_pools();
+    for volume in ["data", "more"] {
+        cluster.create_volume(volume, "8M", &["n1", "n2"]);
+    }
+    let guest =
+        cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--max-vcpus", "3", "--max-memory", "1G"]);
     let boot = guest.boot_id();
     let grow = |vcpus: usize, memory_mib: usize, fill_mib: u32| {
         let _: Value = pollux(&format!("vm grow web --vcpus {vcpus} --memory {memory_mib}M")).json();
@@ -143,6 +148,7 @@ pub(crate) fn grow_migrate_and_fail_over() {
     pollux("vm grow web --memory 300M").assert_refused(exit::USAGE, &["in steps of 128 MiB"]);
 
     grow(2, 352, 140);
+    let _: Value = pollux("volume attach more --vm web").json();
     cluster.migrate("n1", "n2");
     guest.check_memory();
 

@@ -166,6 +166,7 @@ pub struct QemuMachine {
     control_lost_reported: AtomicBool,
     /// For hotplugged virtio devices.
     pub(crate) virtio: VirtioOptions,
+    pub(crate) disk_queues: Option<u32>,
     /// Notified when a device is removed.
     pub(crate) device_deleted: Notify,
     /// Set while the guest is slowed down.
@@ -185,6 +186,7 @@ impl QemuMachine {
     /// See [`QemuStartError`]; no process is left.
     pub async fn start(spawner: &QemuSpawner, config: MachineConfig) -> Result<Self, QemuStartError> {
         let (name, virtio, screen) = (config.name.clone(), config.virtio, config.screen);
+        let disk_queues = config.hot_add.max_vcpus;
         let mut child = spawner.spawn(config).await?;
         let Some(QemuControlSockets { qmp, save_qmp, serial }) = child.sockets.take() else {
             unreachable!("a new child has its sockets")
@@ -230,6 +232,7 @@ impl QemuMachine {
             console,
             control_lost_reported: false.into(),
             virtio,
+            disk_queues,
             device_deleted: Notify::new(),
             throttle: Mutex::new(None),
             state_lock: Mutex::new(()),

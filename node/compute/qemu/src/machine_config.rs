@@ -351,7 +351,8 @@ impl MachineConfig {
         for (number, disk) in self.disks.iter().enumerate() {
             line.nbd(&format!("disk{}", disk.slot), &disk.socket, ",discard=unmap");
             let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
-            line.with("-device", format!("{}{boots}", pci_devices::disk(disk, self.ports, self.virtio).to_cli_arg()));
+            let device = pci_devices::disk(disk, self.ports, self.virtio, self.hot_add.max_vcpus);
+            line.with("-device", format!("{}{boots}", device.to_cli_arg()));
         }
         if let Some(UefiFlashDevices { code, variables, .. }) = &self.firmware {
             let path = format!("/proc/self/fd/{}", code.as_raw_fd());
@@ -370,7 +371,8 @@ impl MachineConfig {
             BootFiles::Sector(sector) => {
                 let file = sector.path();
                 line.with("-drive", format!("if=none,id=sector,format=raw,readonly=on,file={file},file.locking=off"));
-                line.with("-device", format!("virtio-blk-pci,drive=sector,addr={SECTOR_SLOT:#x},bootindex=0"));
+                let queues = if self.hot_add.max_vcpus.is_some() { ",num-queues=1" } else { "" };
+                line.with("-device", format!("virtio-blk-pci,drive=sector,addr={SECTOR_SLOT:#x},bootindex=0{queues}"));
             }
         }
         if self.role != QemuLaunchPurpose::Fresh {

@@ -214,7 +214,9 @@ pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDev
     QemuDevice::virtio("virtio-net-pci", virtio, properties)
 }
 
-pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions) -> QemuDevice {
+/// By default a disk has one queue for each vCPU that its QEMU started with. A machine that can get more vCPUs needs a
+/// fixed number of `queues`, or no later QEMU could load its state.
+pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions, queues: Option<u32>) -> QemuDevice {
     let DiskNbdSocket { slot, serial, .. } = disk;
     let properties = [
         ("id", json!(disk_id(*slot))),
@@ -224,7 +226,8 @@ pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions) -> 
         ("werror", json!("stop")),
         ("rerror", json!("stop")),
     ];
-    QemuDevice::virtio("virtio-blk-pci", virtio, properties)
+    let queues = queues.map(|queues| ("num-queues", json!(queues)));
+    QemuDevice::virtio("virtio-blk-pci", virtio, properties.into_iter().chain(queues))
 }
 
 pub(crate) fn nic_id(at: usize) -> String {

@@ -7,14 +7,15 @@ use pollux_api::{
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
+    feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
-    id::{Generation, MacAddr, VmId},
+    id::{Generation, Incarnation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, check_host_paths, refusal_error},
+    api_helpers::{DaemonApiService, check_host_paths, dry_run_commands, refusal_error},
     monitoring::problems::lost_host,
     name_lookup::find_vm,
     peers::rpc::HotplugAction,
@@ -25,6 +26,7 @@ use crate::{
     vms::{
         cpu_baseline,
         device_resolution::{self, parse_mac},
+        hotplug::device_command,
         migration_preflight,
         revisions_and_dry_runs::definition,
         scheduling,
@@ -85,7 +87,13 @@ impl Changes for DaemonApiService {
                     migration_preflight::check_startable(&self.0, &more, host.node).await?;
                 }
             }
-            self.change_device(vm, HotpluggableDevice::Growth { from, to }, HotplugAction::Add).await?;
+            let growth = HotpluggableDevice::Growth { from, to };
+            if state.level < LARGE_GUESTS_SINCE {
+                // An older owner could not even decode the request.
+                let command = device_command(vm, Incarnation::default(), growth.clone(), true);
+                dry_run_commands(&self.0, &state, [&command])?;
+            }
+            self.change_device(vm, growth, HotplugAction::Add).await?;
         }
         self.vm_view_by_name(name).await
     }
