@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{NvramSaveObserver, RETRY_MS, UnsavedNvramWrites, tpm_state_slots::store};
 use crate::qemu_drive::QemuFacingDrive;
 
-/// A guest gets its TPM response within this time. Its vCPUs run meanwhile; Linux allows 750 ms for the fastest
+/// A guest gets its TPM response within this time. Linux allows 750 ms for the fastest
 /// commands that change the state.
 const SAVE_TIMEOUT: Duration = Duration::from_millis(400);
 
