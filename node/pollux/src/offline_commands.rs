@@ -60,6 +60,7 @@ fn config(socket: &Path, verb: NodeRunArgs) -> DaemonRunConfig {
         }),
         users: QemuUidRange { first, count: last - first + 1 },
         ioeventfd: verb.ioeventfd,
+        direct_io: verb.direct_io,
         cgroup: verb.cgroup,
         scrub: ScrubSettings { bytes_per_s: verb.scrub_rate, interval: verb.scrub_every },
         stop_guests: verb.stop_guests,

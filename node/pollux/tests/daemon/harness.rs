@@ -292,6 +292,7 @@ impl Drop for TestCluster {
 pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
     DaemonRunConfig {
         ioeventfd: None,
+        direct_io: false,
         dir,
         socket,
         qemu: PathBuf::new(),

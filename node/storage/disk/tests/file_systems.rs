@@ -35,6 +35,29 @@ fn trim_frees_preallocated_space_after_reopen() {
 }
 
 #[test]
+fn direct_io_leaves_nothing_in_the_page_cache() {
+    for file_system in ["ext4", "xfs"] {
+        with_file_system(file_system, move |path| {
+            let pool = Pool::open(path).unwrap();
+            for (name, kind) in [("direct", IoEngineKind::Direct), ("cached", IoEngineKind::Best)] {
+                pool.create(name, 64 * MIB).unwrap();
+                // Neither its address nor its offset is aligned to a page.
+                let data = bytes::Bytes::from(vec![7; (1 << 20) + 513]).slice(1..);
+                run(async {
+                    let mut disk = pool.open_replica(name, 64 * MIB, kind).await.unwrap();
+                    perform(&mut disk, DiskOp::Write { offset: 512, data: data.clone(), durable: true }).await.unwrap();
+                    let read = pollux_disk::read(&mut disk, 512, (1 << 20) + 512).await.unwrap();
+                    assert!(pollux_disk::ReadSegment::concat(&read) == data, "{name} on {file_system}");
+                });
+                let mut fincore = std::process::Command::new("fincore");
+                let pages = fincore.args(["-rno", "PAGES"]).arg(path.join(name).join("data")).output().unwrap().stdout;
+                assert_eq!(pages == b"0\n", kind == IoEngineKind::Direct, "{name} on {file_system}: {pages:?}");
+            }
+        });
+    }
+}
+
+#[test]
 fn blocks_shared_by_clones_are_counted() {
     with_file_system("xfs", |path| {
         let pool = Pool::open(path).unwrap();

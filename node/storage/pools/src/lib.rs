@@ -44,7 +44,7 @@ use std::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use pollux_agent::{IdGenerator, WallClock, hypervisor_traits::VolumeProvider};
-use pollux_disk::InjectedIoFault;
+use pollux_disk::{InjectedIoFault, IoEngineKind};
 use pollux_link::{QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::MirrorLimits;
 use pollux_raft::{AppliedState as Applied, Consensus};
@@ -98,6 +98,7 @@ struct NodeStorageInner {
     consensus: Consensus,
     endpoint: QuicEndpoint,
     registry: ReplicaRegistry,
+    engine: IoEngineKind,
     pools: Arc<LocalPools>,
     minter: IdGenerator,
     wall: WallClock,
@@ -137,6 +138,8 @@ pub struct StorageDeps {
     pub bulk: Arc<BandwidthBudget>,
     /// Speed and frequency of scrubs.
     pub scrub: ScrubSettings,
+    /// Replicas bypass the host's page cache.
+    pub direct_io: bool,
     /// The daemon's wall clock.
     pub wall: WallClock,
 }
@@ -158,7 +161,7 @@ impl NodeStorage {
     /// Starts reconciling this node's pools. The applied state must be current.
     #[must_use]
     pub fn start(deps: StorageDeps) -> Self {
-        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, scrub, wall } = deps;
+        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, scrub, direct_io, wall } = deps;
         let inner = NodeStorageInner {
             me,
             pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts)),
@@ -166,6 +169,7 @@ impl NodeStorage {
             consensus,
             endpoint,
             registry: ReplicaRegistry::new(boot_id),
+            engine: if direct_io { IoEngineKind::Direct } else { IoEngineKind::Best },
             minter: IdGenerator::random(),
             wall: wall.clone(),
             in_use: Mutex::default(),

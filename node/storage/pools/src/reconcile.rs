@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
-use pollux_disk::{IoEngineKind, PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
+use pollux_disk::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
     id::{PoolId, ReplicaId, VolumeId},
@@ -127,9 +127,7 @@ impl NodeStorage {
                 let Some(pool) = pool else { continue };
                 let name = replica_name(volume.id, *id);
                 let location = match self.0.pools.try_get(pool) {
-                    Ok(pool) => {
-                        Some(Ok(LocalReplicaOpenParams { pool, name, engine: IoEngineKind::default(), rewind: None }))
-                    }
+                    Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.0.engine, rewind: None })),
                     Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
                     Err(error) => Some(Err(error)),
                 };

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use pollux_disk::IoEngineKind;
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
@@ -106,6 +105,6 @@ impl NodeStorage {
             return Err(full.into());
         }
         let rewind = volume.rewind.as_ref().filter(|it| it.replica == replica).map(|it| it.generation);
-        Ok(LocalReplicaOpenParams { pool, name: replica_name(id, replica), engine: IoEngineKind::default(), rewind })
+        Ok(LocalReplicaOpenParams { pool, name: replica_name(id, replica), engine: self.0.engine, rewind })
     }
 }

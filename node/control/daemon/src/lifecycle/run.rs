@@ -85,6 +85,8 @@ pub struct DaemonRunConfig {
     pub cgroup: Option<String>,
     /// Speed and frequency of the background comparison of volumes in use.
     pub scrub: ScrubSettings,
+    /// Replicas bypass the host's page cache.
+    pub direct_io: bool,
     /// Time for guests to shut down when the daemon stops. Zero: they are not asked.
     pub stop_guests: Duration,
     /// How long paused guests wait for the next daemon when only this one is stopped. Zero: they wait only during a
@@ -311,6 +313,7 @@ impl RunningDaemon {
             mounts: self.dir.pools(),
             bulk,
             scrub: self.config.scrub,
+            direct_io: self.config.direct_io,
             wall: daemon.wall.clone(),
         });
         daemon.host.set_volume_provider(Arc::new(volumes.clone()));

@@ -56,6 +56,9 @@ pub struct NodeRunArgs {
     // Debian's mdadm checks md arrays once a month, and data that decays between two scrubs has no second copy until the next one.
     #[arg(long, env = "POLLUX_SCRUB_EVERY", value_name = "TIME", default_value = "7d", value_parser = humantime::parse_duration)]
     pub scrub_every: Duration,
+    /// Access replicas with direct I/O, bypassing the host's page cache, like `cache=none`: `on` or `off`.
+    #[arg(long, env = "POLLUX_DIRECT_IO", value_name = "ON|OFF", default_value = "off", action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    pub direct_io: bool,
     /// Range of user IDs for the VMs, one each; reserve it for them.
     #[arg(long, env = "POLLUX_GUEST_USERS", value_name = "FIRST-LAST", default_value = "1879048192-1880096767", value_parser = users)]
     pub guest_users: RangeInclusive<u32>,

@@ -1,12 +1,13 @@
 //! Asynchronous file I/O engines behind a common interface.
 //!
 //! [`UringEngine`] submits jobs through `io_uring`; [`ThreadPoolIoEngine`] uses a small thread pool;
-//! [`HybridIoEngine`] combines them.
+//! [`HybridIoEngine`] combines them; [`DirectIoEngine`] bypasses the page cache.
 //!
 //! Each engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
 //! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
 //! on the runtime's threads.
 
+mod direct;
 mod hybrid;
 mod synchronous_io;
 mod threads;
@@ -25,7 +26,7 @@ use rustix::{
     io::{Errno, IoSlice, IoSliceMut, ReadWriteFlags, preadv2, pwritev2},
 };
 
-use self::{hybrid::HybridIoEngine, threads::ThreadPoolIoEngine, uring::UringEngine};
+use self::{direct::DirectIoEngine, hybrid::HybridIoEngine, threads::ThreadPoolIoEngine, uring::UringEngine};
 use crate::buffer_pool::IoBuffer;
 
 /// The file of a replica, and its lock. Every job on the file holds this, so the lock is released only after the last
@@ -109,6 +110,8 @@ pub enum IoEngineKind {
     Ring,
     /// Threads.
     Threads,
+    /// Direct I/O if the kernel and the disk support it; otherwise as `Best`.
+    Direct,
 }
 
 /// Starts an engine for `file`. Requires a tokio runtime with I/O.
@@ -116,6 +119,13 @@ pub(crate) fn start(kind: IoEngineKind, file: Arc<ReplicaDataFile>) -> std::io::
     match kind {
         IoEngineKind::Threads => Ok(Box::new(ThreadPoolIoEngine::new(file))),
         IoEngineKind::Ring => Ok(Box::new(UringEngine::new(file)?)),
+        IoEngineKind::Direct => match DirectIoEngine::new(&file) {
+            Ok(direct) => Ok(Box::new(direct)),
+            Err(error) => {
+                tracing::warn!(%error, "a replica cannot use direct I/O; using the page cache");
+                start(IoEngineKind::Best, file)
+            }
+        },
         IoEngineKind::Best => match HybridIoEngine::new(Arc::clone(&file)) {
             Ok(mixed) => Ok(Box::new(mixed)),
             Err(error) => {

@@ -8,7 +8,7 @@
 use std::{
     collections::VecDeque,
     io,
-    os::fd::{AsRawFd as _, OwnedFd},
+    os::fd::{AsRawFd as _, OwnedFd, RawFd},
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -56,6 +56,19 @@ impl UringEngine {
     /// # Errors
     /// If the kernel lacks io_uring or a required part of it, or does not permit this process to use it.
     pub(crate) fn new(file: Arc<ReplicaDataFile>) -> io::Result<Self> {
+        Self::with_files(&[file.data.as_raw_fd()], file)
+    }
+
+    /// A ring that keeps the replica locked if the process dies, until the disk has completed the ring's writes.
+    /// Direct writes outlive their process.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub(crate) fn holding_lock(file: Arc<ReplicaDataFile>) -> io::Result<Self> {
+        Self::with_files(&[file.data.as_raw_fd(), file.lock.as_raw_fd()], file)
+    }
+
+    fn with_files(registered: &[RawFd], file: Arc<ReplicaDataFile>) -> io::Result<Self> {
         let ring = IoUring::builder().dontfork().setup_submit_all().build(ENTRIES)?;
         let submitter = ring.submitter();
         let mut probe = Probe::new();
@@ -64,7 +77,7 @@ impl UringEngine {
         if !ring.params().is_feature_nodrop() || !needed.iter().all(|code| probe.is_supported(*code)) {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        submitter.register_files(&[file.data.as_raw_fd()])?;
+        submitter.register_files(registered)?;
         let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         submitter.register_eventfd(event_fd.as_raw_fd())?;
         // SAFETY: an `OwnedFd` is an open descriptor and always returns the same number. The `AsyncFd` owns it from

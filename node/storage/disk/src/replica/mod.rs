@@ -6,8 +6,7 @@
 //! ended.
 //!
 //! The file is written through the page cache, and a sync makes it durable: reads find recently written data in memory,
-//! and asynchronous writes are combined. Direct I/O is faster if syncs follow every few writes, and slower otherwise
-//! (`docs/performance.md`); it would be an alternative for pools that need it.
+//! and asynchronous writes are combined. [`IoEngineKind::Direct`] bypasses the cache.
 
 mod allocation_scan;
 mod core;
@@ -25,7 +24,10 @@ use std::{
     task::{Context, Poll},
 };
 
-use rustix::io::Errno;
+use rustix::{
+    fs::{OFlags, fcntl_getfl},
+    io::Errno,
+};
 
 use self::{core::ReplicaIoStateMachine, location::ReplicaLocation, reflink::ReflinkWriteBarrier};
 pub use self::{
@@ -77,6 +79,8 @@ impl Replica {
         let file = Arc::new(file);
         let engine =
             FaultInjectingIoEngine::new(engine::start(kind, Arc::clone(&file))?, Arc::clone(location.pool.faults()));
+        // A direct transfer waits for the disk, whatever its flags say.
+        let is_cached = !fcntl_getfl(&file.data)?.contains(OFlags::DIRECT);
         Ok(Self {
             core: ReplicaIoStateMachine::new(map, size, BufferPool::default()),
             engine,
@@ -84,8 +88,8 @@ impl Replica {
             file,
             location,
             size,
-            nowait_reads: true,
-            nowait_writes: true,
+            nowait_reads: is_cached,
+            nowait_writes: is_cached,
             failure_recorded: false,
             finished: Vec::new(),
         })

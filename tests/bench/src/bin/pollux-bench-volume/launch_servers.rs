@@ -44,6 +44,8 @@ pub(crate) fn start(
                 "ring"
             } else if server == BenchedBlockServer::PolluxThreads {
                 "threads"
+            } else if server == BenchedBlockServer::PolluxDirect {
+                "direct"
             } else {
                 "best"
             };

@@ -69,7 +69,7 @@ struct VolumeBenchOptions {
     /// Only this case; may be given several times [default: all of them].
     #[arg(long = "case", value_parser = clap::builder::PossibleValuesParser::new(CASES.map(|case| case.name)))]
     cases: Vec<String>,
-    /// Only this server; may be given several times [default: all but pollux-ring, pollux-threads and qemu-nbd-io-uring].
+    /// Only this server; may be given several times [default: all but pollux-ring, -threads, -direct and qemu-nbd-io-uring].
     #[arg(long = "server", value_enum)]
     servers: Vec<BenchedBlockServer>,
     #[command(flatten)]

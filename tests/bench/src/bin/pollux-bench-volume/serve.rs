@@ -78,6 +78,7 @@ pub(crate) enum IoEngineArg {
     Best,
     Ring,
     Threads,
+    Direct,
 }
 
 #[derive(Args)]
@@ -124,6 +125,7 @@ pub(crate) async fn bare(options: ServeBareReplicaArgs) -> Result<()> {
         IoEngineArg::Best => IoEngineKind::Best,
         IoEngineArg::Ring => IoEngineKind::Ring,
         IoEngineArg::Threads => IoEngineKind::Threads,
+        IoEngineArg::Direct => IoEngineKind::Direct,
     };
     let mut replica = Pool::open(&options.pool)?.open_replica(NAME, options.size, kind).await?;
     serve_clients(&mut replica, &options.socket).await

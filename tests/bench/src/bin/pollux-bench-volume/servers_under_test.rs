@@ -13,6 +13,8 @@ pub(crate) enum BenchedBlockServer {
     PolluxRing,
     /// The same, by threads.
     PolluxThreads,
+    /// The same, with direct I/O.
+    PolluxDirect,
     /// `qemu-nbd` with its defaults: page cache and a thread pool.
     QemuNbd,
     /// QEMU's, by io_uring.
@@ -63,6 +65,7 @@ impl BenchedBlockServer {
             Self::Pollux => "pollux",
             Self::PolluxRing => "pollux-ring",
             Self::PolluxThreads => "pollux-threads",
+            Self::PolluxDirect => "pollux-direct",
             Self::QemuNbd => "qemu-nbd",
             Self::QemuNbdIoUring => "qemu-nbd-io-uring",
             Self::NbdkitFile => "nbdkit-file",
@@ -77,7 +80,7 @@ impl BenchedBlockServer {
 
     pub(crate) fn kind(self) -> BenchedBlockServerKind {
         match self {
-            Self::Pollux | Self::PolluxRing | Self::PolluxThreads => BenchedBlockServerKind::Bare,
+            Self::Pollux | Self::PolluxRing | Self::PolluxThreads | Self::PolluxDirect => BenchedBlockServerKind::Bare,
             Self::QemuNbd | Self::QemuNbdIoUring | Self::NbdkitFile => BenchedBlockServerKind::Peer,
             Self::Replicas1 => BenchedBlockServerKind::Volume(1),
             Self::Replicas2 => BenchedBlockServerKind::Volume(2),
