@@ -1,7 +1,7 @@
 //! Adaptive rate control for resync and comparison, so that they do not slow the guest down.
 //!
 //! The capacity of disks and links is unknown, so it is measured. Resync may be busy all the time while guest I/O is
-//! fast or absent. After a slow guest request, resync gets at most half of the time for a while; the rate rises until
+//! fast or absent. After slow guest requests, resync gets at most half of the time for a while; the rate rises until
 //! that is reached, and the next tick lowers a rate that was too high. It never falls below a floor that any disk and
 //! link can sustain, so resync always finishes. Data that crosses a link also needs a grant from the node
 //! ([`super::ReplicaConnector::acquire_bandwidth`]).
@@ -21,9 +21,12 @@ pub(super) const BUSY_BYTES_S: u64 = 64 << 20;
 pub(super) const IDLE_BYTES_S: u64 = 256 << 20;
 /// Maximum rate, in bytes per second.
 const BYTES_S_MAX: u64 = 2 << 30;
-/// A guest read or write that takes this long, about one seek of a spinning disk, counts as slow. Flushes are ignored:
-/// they take longer on any disk that is being written.
+/// The guest's reads and writes count as slow if they take this long on average, about one seek of a spinning disk.
+/// Flushes are ignored: they take longer on any disk that is being written.
 const SLOW_IO_THRESHOLD: Duration = Duration::from_millis(10);
+/// Each request is this fraction of the moving average. So a single one counts from 40 ms on, and not if it only waited
+/// for a CPU.
+const LATENCY_WEIGHT_DIVISOR: u32 = 4;
 /// Maximum part of the time for which copying may be busy after that, in percent, and the duration of that limit.
 const SHARED_PERCENT: u64 = 50;
 const SHARED_MS: Millis = 10 * TICK_MS;
@@ -51,6 +54,8 @@ pub(super) struct ResyncThrottle {
     busy_time: Duration,
     /// Remaining time in which copying leaves the guest its share.
     backoff_ms: Millis,
+    /// The moving average of the guest's latency.
+    latency: Duration,
 }
 
 impl ResyncThrottle {
@@ -66,12 +71,14 @@ impl ResyncThrottle {
             busy_since: None,
             busy_time,
             backoff_ms: 0,
+            latency: Duration::ZERO,
         }
     }
 
     /// A read or write of the guest has taken this long, or has so far.
     pub(super) fn record_latency(&mut self, time: Duration) {
-        if time >= SLOW_IO_THRESHOLD {
+        self.latency = self.latency - self.latency / LATENCY_WEIGHT_DIVISOR + time / LATENCY_WEIGHT_DIVISOR;
+        if self.latency >= SLOW_IO_THRESHOLD {
             self.backoff_ms = SHARED_MS;
         }
     }
@@ -168,6 +175,16 @@ mod tests {
             rate = tick(&mut throttle, 100, Some(30)).await;
         }
         assert_eq!(rate, BUSY_BYTES_S / 50 * 50);
+    }
+
+    #[test]
+    fn single_slow_request_is_ignored_unless_very_slow() {
+        let backs_off = |latencies_ms: &[u64]| {
+            let mut throttle = ResyncThrottle::new();
+            latencies_ms.iter().for_each(|ms| throttle.record_latency(Duration::from_millis(*ms)));
+            throttle.backoff_ms > 0
+        };
+        assert_eq!([&[1, 1, 25, 1][..], &[1, 40], &[15; 4]].map(backs_off), [false, true, true]);
     }
 
     #[tokio::test(start_paused = true)]
