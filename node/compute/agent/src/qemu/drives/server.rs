@@ -17,6 +17,7 @@ use pollux_volume::{
     FirmwareNvram, NvramInitError, NvramSaveObserver, QemuFacingDrive, TpmSaveTask, TpmStateError, load_state, prepare,
 };
 use pollux_wire::rpc_error_codes::error_chain;
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use tokio::{
     net,
     sync::{mpsc, oneshot},
@@ -27,6 +28,8 @@ use super::super::error_context;
 
 /// Maximum time to put the writes of an ended guest on stable storage.
 pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Socket buffer for QEMU's writes, so that it need not sleep during a large one. Reads are faster with the default.
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The volume of a firmware's variables or of a TPM's state is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +50,8 @@ pub(super) enum FirmwareOrTpmVolumeError {
 /// Both ends of a connection between QEMU and a drive.
 pub(super) fn socket_pair() -> GuestResult<(net::UnixStream, OwnedFd)> {
     let (ours, theirs) = UnixStream::pair().map_err(error_context("a disk's socket"))?;
+    // Only for speed. Without privileges the kernel refuses it.
+    let _ = set_socket_send_buffer_size_force(&theirs, WRITE_BUFFER_BYTES);
     ours.set_nonblocking(true).map_err(error_context("a disk's socket"))?;
     let ours = net::UnixStream::from_std(ours).map_err(error_context("a disk's socket"))?;
     Ok((ours, theirs.into()))
