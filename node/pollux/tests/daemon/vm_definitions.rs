@@ -27,7 +27,7 @@ fn dry_runs_report_effects_and_errors_but_change_nothing() {
     let client = cluster.client("n1");
     let request = json!({ "vm": { "name": "win", "windows": true, "protection": "lockstep" }, "new_disk": true });
     let error = cluster.block_on(client.plan_vm(&serde_json::from_value(request).unwrap())).unwrap_err();
-    assert!(error.message.contains("TPM"), "{error:?}");
+    assert!(error.message.contains("lockstep needs 3"), "{error:?}");
     for list in ["vm list", "volume list"] {
         assert_eq!(cluster.json(list).as_array().unwrap().len(), 1, "{list}");
     }
