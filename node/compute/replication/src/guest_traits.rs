@@ -115,7 +115,7 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     /// The guest stays here after all: reclaims its volumes, if it may run. Call this before resuming it.
     async fn reclaim_volumes(&self) {}
 
-    /// Primary: what the guest's clock should show now, if that is known.
+    /// Primary: the time that the guest's clock should show now, if that is known.
     fn clock_target(&self) -> Option<GuestClockTarget> {
         None
     }

@@ -106,7 +106,7 @@ pub enum MessageToTarget {
         /// Checksums of a part of the guest's memory as of this epoch. Answer: [`MessageToSource::Compared`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         slice: Option<PageChecksums>,
-        /// What the guest's clock should show now, if its guest agent responds.
+        /// The time that the guest's clock should show now, if its guest agent responds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         clock: Option<GuestClockTarget>,
     },

@@ -95,7 +95,7 @@ impl GuestClockDrift {
         self.last_pause = Some(*self.since.get_or_insert_with(Instant::now));
     }
 
-    /// What the clock should show now, and how far behind it may have been since the last pause began. `None`: it was
+    /// The time that the clock should show now, and its largest lag since the last pause began. `None`: the clock was
     /// not read lately, and may have been set inside the guest.
     pub(super) fn target(&self) -> Option<GuestClockTarget> {
         let baseline = self.baseline.filter(|_| self.last_read.is_some_and(|at| at.elapsed() <= UNTOUCHED_MAX))?;
