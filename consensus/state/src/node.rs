@@ -350,6 +350,18 @@ impl HostCapabilities {
         self
     }
 
+    /// Drops missing capabilities other than `essential` while there are more entries than the log keeps.
+    #[must_use]
+    pub fn within_limit(mut self, essential: &str) -> Self {
+        let mut excess = self.extra.len().saturating_sub(crate::limits::EXTRA_HOST_INFO_MAX);
+        self.extra.retain(|key, _| {
+            let is_dropped = excess > 0 && key.strip_prefix(MISSING_PREFIX).is_some_and(|what| what != essential);
+            excess -= usize::from(is_dropped);
+            !is_dropped
+        });
+        self
+    }
+
     /// The reason why it lacks `what`, if it does.
     #[must_use]
     pub fn missing_reason(&self, what: &str) -> Option<&str> {

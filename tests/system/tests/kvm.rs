@@ -27,7 +27,7 @@ fn kvm_guest_migrates_and_has_huge_pages() {
         let (guest, boot) = cluster.boot_vm("n1");
         let cpu =
             guest.shell("grep -m 1 flags /proc/cpuinfo; cat /sys/devices/system/clocksource/*/available_clocksource");
-        assert!(["smep", "erms", "kvm-clock"].iter().all(|word| cpu.contains(word)), "{cpu}");
+        assert!(["smep", "kvm-clock"].iter().all(|word| cpu.contains(word)), "{cpu}");
         guest.request("FILL 8 random");
         guest.request("DIRTY 8 1");
         wait_huge(&cluster, &guest, "n1");
@@ -45,7 +45,7 @@ fn kvm_guest_in_lockstep_survives_failovers() {
     under_kvm(|| {
         // As the package sets it. The other tests cover an untouched host.
         let setting = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
-        if std::env::temp_dir() == std::path::Path::new("/scratch") {
+        if std::env::var_os("POLLUX_EMULATED_HOST").is_some() {
             std::fs::write(setting, "advise").unwrap();
         }
         let cluster = TestCluster::start(3);

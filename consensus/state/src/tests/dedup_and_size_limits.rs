@@ -187,6 +187,20 @@ fn text_from_peers_is_truncated() {
 }
 
 #[test]
+fn fully_equipped_host_reports_all_capabilities() {
+    let tsc = crate::node::HostTscInfo { khz: 1, scales: true };
+    let facts = HostCapabilities::default().with_ca_key(true).with_level(7).with_mtus([("br0", 9_000)]).with_tsc(tsc);
+    let facts = facts.with_uefi("a").with_secure_boot("b").with_tpm().with_q35("pc-q35-10.0").with_x86_64_level(3);
+    let facts = facts.with_cpu("AMD", "EPYC", &["ibpb"]).with_cpu_features(&["smep"]);
+    let facts = ["a", "b", "fence"].iter().fold(facts, |facts, what| facts.with_missing(what, "reason"));
+
+    let facts = facts.within_limit("fence");
+
+    assert_eq!((facts.extra.len(), facts.x86_64_level()), (EXTRA_HOST_INFO_MAX, 3));
+    assert!(facts.missing_reason("fence").is_some());
+}
+
+#[test]
 fn refusals_truncate_overlong_input() {
     let mut cluster = ClusterStateFixture::three_nodes();
     let long = "a".repeat(100_000);

@@ -26,7 +26,8 @@ pub fn host_summary() -> String {
 #[must_use]
 pub fn has_kvm() -> bool {
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    field(&cpuinfo, "flags").split(' ').any(|flag| flag == "vmx" || flag == "svm") && fs::File::open("/dev/kvm").is_ok()
+    let opens = fs::OpenOptions::new().read(true).write(true).open("/dev/kvm").is_ok();
+    opens && field(&cpuinfo, "flags").split(' ').any(|flag| flag == "vmx" || flag == "svm")
 }
 
 fn field<'a>(text: &'a str, name: &str) -> &'a str {

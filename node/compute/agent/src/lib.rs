@@ -52,6 +52,7 @@ pub use hotplug_tracker::HotplugGuard;
 pub use lease_renewal::GuestLeases;
 pub use live_changes::TimedGuestPauseGuard;
 pub use never_ran_markers::GuestNeverRanMarkers;
+pub use pollux_memory::HostMemory;
 pub use pollux_qemu::VncConnection;
 pub use replicated_log::ReplicatedLog;
 pub use vm_admission_check::{FIRMWARE, MTU, NETWORK, TPM, VLAN, VmNetworkWarnings, check_firewall};

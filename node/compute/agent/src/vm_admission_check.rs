@@ -6,8 +6,9 @@ use std::{
 };
 
 use pollux_api::Blocker;
+use pollux_memory::HostMemory;
 use pollux_net::{BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
-use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities};
+use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities, qemu_version};
 use pollux_state::vm::{Nic, VmSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -46,11 +47,23 @@ impl QemuGuestLauncher {
         let check_network = move || [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat();
         found.extend(rtnl_lock_offload::run(check_network).await);
         found.extend(memory_blocker(spec, self.reclaimable_mib()));
+        found.extend(self.hot_add_blocker(spec).await);
         match self.qemu_blockers(spec).await {
             Ok(missing) => found.extend(missing),
             Err(error) => found.push(Blocker::new("qemu", error.to_string())),
         }
         found
+    }
+
+    /// A blocker if the VM has slots for more memory, and this QEMU cannot map a part of a file (ADR 0049).
+    async fn hot_add_blocker(&self, spec: &VmSpec) -> Option<Blocker> {
+        spec.max_memory_mib?;
+        let version = qemu_version(self.binary()).await.ok().filter(|it| (it.major, it.minor) < (8, 1))?;
+        let name = &spec.name;
+        let text = format!(
+            "memory hot-add needs QEMU 8.1, and it has {version}; `pollux vm set {name} --max-memory 0` turns it off"
+        );
+        Some(Blocker::new("qemu", text))
     }
 
     /// The capabilities that this QEMU lacks. It is asked once for each build and each kind of machine.
@@ -166,7 +179,7 @@ fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Blocker {
 
 /// A blocker if the VM needs more than the available memory plus `spare_mib`.
 pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Blocker> {
-    let has = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_mib(&text))? + spare_mib;
+    let has = (HostMemory::read().ok()?.available_bytes >> 20) + spare_mib;
     let needs = spec.memory_mib.saturating_add(OVERHEAD_MIB);
     (needs > has).then(|| {
         let text = format!(
@@ -174,21 +187,4 @@ pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Blocker> {
         );
         Blocker::new("memory", text)
     })
-}
-
-/// `MemAvailable`: memory that is available without swapping.
-fn available_mib(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib >> 10)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn available_memory_is_read_in_mib() {
-        assert_eq!(available_mib("MemTotal: 8000000 kB\nMemAvailable:    2097152 kB\n"), Some(2048));
-        assert_eq!(available_mib("MemTotal: 8000000 kB\n"), None);
-    }
 }

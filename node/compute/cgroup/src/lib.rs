@@ -321,7 +321,7 @@ fn memory_limit(guest_bytes: u64) -> u64 {
     guest_bytes.saturating_add(guest_bytes / BYTES_PER_PAGE_TABLE_BYTE).saturating_add(MEMORY_OVERHEAD)
 }
 
-/// Reads that from `/proc/PID/stat`, whose second field may contain anything.
+/// True if this `/proc/PID/stat` line is a kernel thread's. Its second field may contain anything.
 fn is_kernel_thread(stat: &str) -> bool {
     let flags = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(6)?.parse::<u64>().ok());
     flags.is_some_and(|flags| flags & KERNEL_THREAD != 0)

@@ -34,12 +34,6 @@ pub fn huge_pages_enabled() -> bool {
         && setting("shmem_enabled").is_ok_and(|choices| !choices.contains("[deny]"))
 }
 
-/// True if less than 5% of the host's memory is available.
-fn is_short_of_memory(meminfo: &str) -> bool {
-    let kib = |field| meminfo.split_once(field)?.1.split_whitespace().next()?.parse::<u64>().ok();
-    kib("MemAvailable:").zip(kib("MemTotal:")).is_some_and(|(available, total)| available < total / 20)
-}
-
 /// The state of a pass over the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HugePageProgress {
@@ -100,7 +94,7 @@ impl HugePageCollapser {
     /// The process has exited, or this one lacks `CAP_SYS_NICE`.
     pub fn step(&mut self, memory: &GuestMemory) -> io::Result<HugePageProgress> {
         // Collapsing fills holes and swaps pages in, which must not push other guests out.
-        if is_short_of_memory(&std::fs::read_to_string("/proc/meminfo")?) {
+        if crate::HostMemory::read()?.is_short() {
             self.has_skipped = true;
             return Ok(self.end_pass());
         }
@@ -140,17 +134,5 @@ impl HugePageCollapser {
                 return Some(open);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_is_short_of_memory_below_five_percent() {
-        let is_short =
-            |kib| is_short_of_memory(&format!("MemTotal:  2000 kB\nMemFree:  1 kB\nMemAvailable:  {kib} kB\n"));
-        assert_eq!([99, 100].map(is_short), [true, false]);
     }
 }

@@ -15,6 +15,7 @@
 
 mod dirty_tracker;
 mod dirty_tracking_preflight;
+mod host_memory;
 mod huge_pages;
 mod kernel_version;
 mod memfd;
@@ -25,6 +26,7 @@ mod xor;
 
 pub use dirty_tracker::{DirtyPageScanReport, DirtyTracker, DirtyTrackingError};
 pub use dirty_tracking_preflight::{DirtyTrackingUnsupported, preflight};
+pub use host_memory::HostMemory;
 pub use huge_pages::{HUGE_PAGE_BYTES, HugePageCollapser, HugePageProgress, huge_pages_enabled};
 pub use kernel_version::KernelVersion;
 pub use memfd::{GUEST_BYTES_MAX, GuestMemory, GuestMemoryError};

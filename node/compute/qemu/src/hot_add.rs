@@ -19,7 +19,7 @@ pub struct HotAddSlots {
     pub dimm_bytes: u64,
     /// Number of DIMM slots.
     pub slots: u64,
-    /// The number of those that are filled at the start.
+    /// Number of slots filled at launch.
     pub dimms: u64,
     /// The part of the memory file that follows the boot memory, for all slots and any remainder.
     pub reserved_bytes: u64,

@@ -37,6 +37,17 @@ impl DeviceSlot {
     }
 }
 
+/// A failure to add vCPUs or memory.
+#[derive(Debug, thiserror::Error)]
+pub enum GrowError {
+    /// Nothing was added before this error.
+    #[error(transparent)]
+    AtFirstDevice(QmpError),
+    /// The machine has some of the new devices.
+    #[error(transparent)]
+    Partly(QmpError),
+}
+
 impl QemuMachine {
     /// Plugs in a disk. The guest may use it before this returns.
     ///
@@ -98,13 +109,20 @@ impl QemuMachine {
     /// that its state loads there.
     ///
     /// # Errors
-    /// See [`QmpError`]. It may have some of them then.
-    pub async fn grow(&self, vcpus: u32, dimms: u64) -> Result<(), QmpError> {
+    /// [`GrowError`].
+    pub async fn grow(&self, vcpus: u32, dimms: u64) -> Result<(), GrowError> {
+        let mut has_grown = false;
+        let added = self.add_vcpus_and_dimms(vcpus, dimms, &mut has_grown).await;
+        added.map_err(if has_grown { GrowError::Partly } else { GrowError::AtFirstDevice })
+    }
+
+    async fn add_vcpus_and_dimms(&self, vcpus: u32, dimms: u64, has_grown: &mut bool) -> Result<(), QmpError> {
         // Both bring RAM blocks.
         self.checkpoints.lock().await.forget_prefix();
         for slot in 0..dimms {
             if !self.has_device(&format!("dimm{slot}")).await? {
                 self.add_device(&dimm(slot)).await?;
+                *has_grown = true;
             }
         }
         let reply = self.qmp().execute("query-hotpluggable-cpus", json!({}), REPLY_TIMEOUT).await?;
@@ -115,6 +133,7 @@ impl QemuMachine {
             device
                 .extend([("driver".to_owned(), cpu["type"].clone()), ("id".to_owned(), json!(format!("cpu{number}")))]);
             self.execute("device_add", device.into()).await?;
+            *has_grown = true;
         }
         Ok(())
     }

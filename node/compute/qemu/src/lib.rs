@@ -64,7 +64,7 @@ pub use guest_agent::{GuestAgent, GuestAgentError};
 pub use host_cpu::HostCpuInfo;
 pub use host_info::{QemuVersion, QemuVersionError, kvm_usable, qemu_version, tsc, x86_64_level};
 pub use hot_add::HotAddSlots;
-pub use hotplug::DeviceSlot;
+pub use hotplug::{DeviceSlot, GrowError};
 pub use machine::{
     QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuStartError, SetVcpuThrottleError, VcpuStatsError,
 };

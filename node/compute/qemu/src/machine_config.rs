@@ -126,7 +126,7 @@ pub struct MachineConfig {
     pub boot: BootSource,
     /// The machine has root ports for hotplugging NICs and disks. Must match across a migration.
     pub ports: bool,
-    /// The number of those for disks: 8, 16 or 24. Must match across a migration.
+    /// Number of root ports for disks: 8, 16 or 24. Must match across a migration.
     pub disk_ports: usize,
     /// The UUID that the guest reads from the firmware tables at each boot. Must match across a migration, or it
     /// changes at the next reboot. `None` means all zeros.

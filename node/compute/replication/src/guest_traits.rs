@@ -120,8 +120,8 @@ pub trait ReplicableGuest: Send + Sync + 'static {
         None
     }
 
-    /// Standby: the primary's [`Self::clock_target`], which has just arrived.
-    fn inherit_clock_target(&self, _target: Option<GuestClockTarget>) {}
+    /// Standby: the primary's [`Self::clock_target`], for a complete epoch, and when it arrived.
+    fn inherit_clock_target(&self, _target: Option<GuestClockTarget>, _arrived: tokio::time::Instant) {}
 
     /// CPU time used by each vCPU so far. Empty if unknown.
     fn vcpu_times(&self) -> Vec<Duration> {

@@ -425,11 +425,12 @@ impl ReplicationSinkSession {
                     send_message(send, &MessageToSource::Tried { refused }).await?;
                 }
                 MessageToTarget::Epoch { epoch, frames, difference, slice, clock, .. } => {
-                    if let Ok(standby) = self.standby() {
-                        standby.inherit_clock_target(clock);
-                    }
+                    let arrived = tokio::time::Instant::now();
                     // The sender may die in the middle.
                     self.with_heartbeat_timeout(true, &last, self.wait_for_frames(frames)).await?;
+                    if let Ok(standby) = self.standby() {
+                        standby.inherit_clock_target(clock, arrived);
+                    }
                     let (console, may_hotplug) = (std::mem::take(&mut console), header.traces.is_some());
                     let received = ReceivedEpoch { epoch, state, difference, console, may_hotplug };
                     self.accept_epoch(send, received, slice, &mut trial).await?;

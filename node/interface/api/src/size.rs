@@ -63,7 +63,7 @@ pub fn memory_mib(text: &str) -> Result<u64, ByteSizeParseError> {
     if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(ByteSizeParseError::FractionalMib(text.to_owned())) }
 }
 
-/// `100MB`, `1GiB`, `800Mbit` or `10Gbit`, each optionally with `/s`: bytes per second.
+/// `100MB`, `1GiB`, `800Mbit`, `100Mb` or `1Gbps`, each optionally with `/s`: bytes per second.
 ///
 /// # Errors
 /// The text is not a rate, or has no unit.
@@ -74,8 +74,10 @@ pub fn rate(text: &str) -> Result<u64, ByteSizeParseError> {
     if plain.chars().all(|letter| letter.is_ascii_digit() || letter == '.') {
         return Err(help());
     }
+    // People who write `mb` in lower case mean bytes, unless it is `mbps`.
+    let is_bits = |number: &&str| text.trim().ends_with("bps") || number.ends_with(['K', 'M', 'G', 'T']);
     // A bit count has the same prefixes as a byte size.
-    let (size, units_per_byte) = match plain.strip_suffix("bit") {
+    let (size, units_per_byte) = match plain.strip_suffix("bit").or_else(|| plain.strip_suffix('b').filter(is_bits)) {
         Some(bits) if bits.ends_with(|letter: char| letter.is_ascii_alphabetic()) => (format!("{bits}B"), 8),
         Some(bits) => (bits.to_owned(), 8),
         None => (plain.to_owned(), 1),

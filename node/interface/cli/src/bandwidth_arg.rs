@@ -21,6 +21,7 @@ mod tests {
         let rates = ["100MB", "100 MB/s", "1GiB", "800Mbit", "10Gbit/s", "1.5GB", "500kB"].map(rate);
         let expected = [100_000_000, 100_000_000, 1 << 30, 100_000_000, 1_250_000_000, 1_500_000_000, 500_000];
         assert_eq!(rates, expected.map(Ok));
+        assert_eq!(["800Mbps", "800mbps", "800Mb/s", "100MBps", "100mb"].map(rate), [100_000_000; 5].map(Ok));
     }
 
     #[test]

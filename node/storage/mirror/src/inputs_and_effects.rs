@@ -23,6 +23,8 @@ pub enum ReplicaCompareError {
     NoDigest,
     #[error("the new replica failed, and may have lost data that was compared")]
     NewReplicaFailed,
+    #[error("it was copied to the new replica again after its comparison")]
+    CopiedAgain,
 }
 
 /// An event for the mirror.

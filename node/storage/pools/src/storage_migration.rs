@@ -1,6 +1,6 @@
-//! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas behind the copy, waits out the old
-//! replica's retention time, and then proposes the end of the migration. Without a writer, a node with an in-sync replica
-//! holds the volume while there is something to copy.
+//! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas behind the copy,
+//! waits out the old replica's retention time, and then proposes the end of the migration. Without a writer, a node with
+//! an in-sync replica holds the volume while there is something to copy.
 //!
 //! Level-triggered: another writer can continue from the log alone.
 

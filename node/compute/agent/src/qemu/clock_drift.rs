@@ -104,8 +104,8 @@ impl GuestClockDrift {
     }
 
     /// The primary's [`Self::target`] has just arrived.
-    pub(super) fn inherit(&mut self, target: Option<GuestClockTarget>) {
-        self.inherited = target.map(|target| (target, Instant::now()));
+    pub(super) fn inherit(&mut self, target: Option<GuestClockTarget>, arrived: Instant) {
+        self.inherited = target.map(|target| (target, arrived));
     }
 
     /// The guest comes from another machine, and has been paused `since` then.
@@ -315,7 +315,7 @@ mod tests {
 
             let target = guest.lost.target().filter(|_| inherits);
             guest.lost = GuestClockDrift::default();
-            guest.lost.inherit(target);
+            guest.lost.inherit(target, Instant::now());
             guest.lost.on_arrival(Instant::now());
             tokio::time::sleep(ms(500)).await;
             guest.lost.on_resume(None);

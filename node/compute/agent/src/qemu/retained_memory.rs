@@ -28,7 +28,7 @@ use tokio_util::task::TaskTracker;
 use super::error_context;
 
 /// How long memory is retained.
-const RETENTION: Duration = Duration::from_secs(60);
+pub(super) const RETENTION: Duration = Duration::from_secs(60);
 /// Prefix of their names among the files that are kept open; the VM follows.
 const PREFIX: &str = "remnant-vm-";
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use futures::future::join_all;
-use pollux_agent::hypervisor_traits::GuestResourceUsage;
+use pollux_agent::{HostMemory, hypervisor_traits::GuestResourceUsage};
 use pollux_api::{ApiError, ErrorCode, ResourceUsageSample, UsageView};
 use pollux_http::ResourceUsage;
 use pollux_state::{ClusterState, id::VmId, node::Node};
@@ -24,9 +24,8 @@ pub(crate) async fn watch(daemon: &DaemonContext) {
     loop {
         every.tick().await;
         let vms = guests(daemon, &daemon.applied()).await;
-        let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
-        let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
+        let ticks = ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or_default();
+        let memory_bytes = HostMemory::read().map_or(0, HostMemory::used_bytes);
         let reading =
             ResourceCountersSample { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
         daemon.usage_history.lock().add(reading);
@@ -49,12 +48,6 @@ fn ticks(stat: &str) -> Option<(u64, u64)> {
     let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;
     let all: u64 = ticks.iter().sum();
     Some((all - ticks.get(3)? - ticks.get(4)?, all))
-}
-
-fn memory_bytes(meminfo: &str) -> Option<u64> {
-    let kib =
-        |name| meminfo.lines().find_map(|it| it.strip_prefix(name))?.split_whitespace().next()?.parse::<u64>().ok();
-    Some(kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) << 10)
 }
 
 impl DaemonApiService {
@@ -107,9 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn iowait_and_page_cache_are_not_usage() {
+    fn iowait_is_not_usage() {
         assert_eq!(ticks("cpu  10 1 5 80 4 0 0 0 3 0\ncpu0 10 1 5 80 4 0 0 0 3 0\n"), Some((16, 100)));
-        assert_eq!(memory_bytes("MemTotal:  10 kB\nMemFree:  1 kB\nMemAvailable:  8 kB\n"), Some(2_048));
-        assert_eq!((ticks("cpu 1 2"), memory_bytes("")), (None, None));
+        assert_eq!(ticks("cpu 1 2"), None);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) async fn gather(host: &dyn HostHypervisorBackend, authority: bool) ->
     let bridges = facts.bridges.clone();
     let mtus: Vec<(String, u32)> = rtnl_lock_offload::run(move || bridges.iter().filter_map(carried).collect()).await;
     let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
-    host.probe_host(facts.with_ca_key(authority).with_level(LEVEL)).await
+    host.probe_host(facts.with_ca_key(authority).with_level(LEVEL)).await.within_limit(FENCE)
 }
 
 /// Tests the kernel fence and a wire, leaving nothing behind.

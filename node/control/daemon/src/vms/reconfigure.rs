@@ -93,7 +93,18 @@ impl Changes for DaemonApiService {
                 let command = device_command(vm, Incarnation::default(), growth.clone(), true);
                 dry_run_commands(&self.0, &state, [&command])?;
             }
-            self.change_device(vm, growth, HotplugAction::Add).await?;
+            self.change_device(vm, growth, HotplugAction::Add).await.map_err(|error| {
+                // Undoing the growth cannot tell it from a pending change to the same size.
+                let next = |vm: &Vm| vm.next.as_deref().unwrap_or(&vm.spec).size();
+                let is_dropped = |now: &Vm| now.spec.size() == from && next(now) != next(vm);
+                if self.applied().vms.get(&vm.id).is_some_and(is_dropped) {
+                    error.todo(format!(
+                        "the size for its next start was reset; set it again with `pollux vm set {name}`"
+                    ))
+                } else {
+                    error
+                }
+            })?;
         }
         self.vm_view_by_name(name).await
     }

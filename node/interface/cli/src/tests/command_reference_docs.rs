@@ -68,7 +68,8 @@ fn syntax(arg: &Arg) -> String {
 
 /// An argument's possible values, or else its default, or else its name.
 fn value(arg: &Arg) -> String {
-    let words: Vec<String> = arg.get_possible_values().iter().map(|word| word.get_name().to_owned()).collect();
+    let words = if arg.is_hide_possible_values_set() { Vec::new() } else { arg.get_possible_values() };
+    let words: Vec<String> = words.iter().map(|word| word.get_name().to_owned()).collect();
     let default: Vec<String> = arg.get_default_values().iter().map(|it| it.to_string_lossy().into_owned()).collect();
     let names: Vec<String> = arg.get_value_names().unwrap_or_default().iter().map(ToString::to_string).collect();
     let all = [words.join("|"), default.join(" "), names.join(" ")];

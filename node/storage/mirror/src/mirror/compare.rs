@@ -113,6 +113,22 @@ impl Mirror {
         self.comparison.as_ref()?.new_replica.map(|(id, _)| id)
     }
 
+    /// True if a comparison follows the copy to a replica that has not joined yet.
+    #[must_use]
+    pub fn is_comparing_behind_copy(&self) -> bool {
+        self.new_replica().is_some_and(|new| !self.is_healthy(new))
+    }
+
+    /// Reports a copy behind the compared position. A replica that is being filled may miss a guest's write there.
+    pub(super) fn on_copied(&self, to: ReplicaId, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) {
+        let Some(comparison) = self.comparison.as_ref().filter(|_| self.new_replica() == Some(to)) else { return };
+        let reached = comparison.rounds.back().map_or(comparison.remaining.start, |round| round.range.end);
+        if range.start < reached {
+            let (range, outcome) = (range.start..range.end.min(reached), Err(ReplicaCompareError::CopiedAgain));
+            fx.push(MirrorEffect::Compared { range, outcome, digest: None });
+        }
+    }
+
     /// True if the range cannot be compared yet, because of the new replica.
     fn awaits_copy(&self, range: &Range<u64>) -> bool {
         let Some(new) = self.new_replica() else { return false };

@@ -147,6 +147,7 @@ impl Mirror {
                 if peer.state != ReplicaSyncState::Resyncing {
                     self.hot_extents.mark_unflushed(&range);
                 }
+                self.on_copied(to, &range, fx);
             }
         }
     }

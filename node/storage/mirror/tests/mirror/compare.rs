@@ -60,24 +60,33 @@ fn all_members_are_compared_piece_by_piece() {
 
 /// A mirror that fills R2 from R1, with a comparison behind the copy.
 fn filling() -> MirrorHarness {
+    filling_with_credit(u64::MAX)
+}
+
+fn filling_with_credit(bytes: u64) -> MirrorHarness {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.send(MirrorInput::CompareBehindCopy { authority: R1, new: R2 });
     harness.send(MirrorInput::Added { replica: R2 });
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(bytes));
     harness.start_resync(R2, 0..0);
     harness.complete_first(|op| matches!(op, ReplicaOp::RecordMissing(..)));
     assert!(pieces(&harness).is_empty(), "nothing is copied yet");
     harness
 }
 
-/// Completes all requests. R2 has other data in the piece at `corrupt`.
+/// Completes the oldest request. R2 has other data in the piece at `corrupt`.
+fn complete_next(harness: &mut MirrorHarness, corrupt: u64) {
+    let (replica, _, op, range) = harness.pending[0].clone();
+    if op == DIGEST {
+        harness.send_digest(replica, u8::from(replica == R2 && range.contains(&corrupt)));
+    } else {
+        harness.complete_first(|_| true);
+    }
+}
+
 fn run_until_idle(harness: &mut MirrorHarness, corrupt: u64) {
-    while let Some((replica, _, op, range)) = harness.pending.first().cloned() {
-        if op == DIGEST {
-            harness.send_digest(replica, u8::from(replica == R2 && range.contains(&corrupt)));
-        } else {
-            harness.complete_first(|_| true);
-        }
+    while !harness.pending.is_empty() {
+        complete_next(harness, corrupt);
     }
 }
 
@@ -94,6 +103,21 @@ fn comparison_follows_the_copy_and_ends_after_the_join() {
     harness.commit_set(2, &[R1, R2]);
     run_until_idle(&mut harness, COPY);
     assert_eq!(harness.take_results(), [(SIZE - COPY..SIZE, Ok(BTreeSet::new()))]);
+}
+
+#[test]
+fn range_that_is_copied_again_no_longer_counts_as_compared() {
+    let mut harness = filling_with_credit(SIZE / 2);
+    run_until_idle(&mut harness, SIZE);
+    assert_eq!(harness.take_results().first(), Some(&(0..COPY, Ok(BTreeSet::new()))));
+
+    // R2 does not get a write that reaches into what it lacks.
+    harness.write(0..SIZE);
+    harness.send(MirrorInput::Credit(u64::MAX));
+    run_until_idle(&mut harness, SIZE);
+
+    let results = harness.take_results();
+    assert!(results.contains(&(0..COPY, Err(ReplicaCompareError::CopiedAgain))), "{results:?}");
 }
 
 #[test]

@@ -77,7 +77,9 @@ impl ReplicaComparison {
 fn append(ranges: &mut Vec<Range<u64>>, range: &Range<u64>, max: usize, all: bool) {
     let full = ranges.len() >= max;
     match ranges.last_mut() {
-        Some(last) if last.end == range.start || (full && all) => last.end = last.end.max(range.end),
+        Some(last) if last.end == range.start || last == range || (full && all) => {
+            *last = last.start.min(range.start)..last.end.max(range.end);
+        }
         Some(_) if full => {}
         Some(_) | None => ranges.push(range.clone()),
     }
@@ -206,11 +208,18 @@ impl Volume {
             self.comparison = None;
         }
         let Some((end, found)) = &self.comparison else { return };
+        if outcome == Err(ReplicaCompareError::CopiedAgain) {
+            return found.send_modify(|progress| progress.record(range, outcome));
+        }
         let finished = range.end >= *end;
         let bytes = range.end - range.start;
         let zeroes = u32::try_from(bytes).ok().map(|length| range_digest::zero_digest(self.peers.hash(), length));
         let is_hole = outcome.as_ref().is_ok_and(BTreeSet::is_empty) && digest == zeroes;
         self.events.push_back(MirrorInput::Holes { total_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
+        if !is_hole && self.mirror.is_comparing_behind_copy() {
+            // Only a digest has crossed the link, and the copy sets the pace.
+            self.events.push_back(MirrorInput::Credit(bytes));
+        }
         if let Err(why) = &outcome {
             tracing::debug!(volume = self.name, ?range, %why, "a piece was not compared");
         }

@@ -6,7 +6,7 @@
 
 use std::{os::fd::OwnedFd, time::Duration};
 
-use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, QmpError};
+use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, GrowError, QmpError};
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
     id::Generation,
@@ -60,9 +60,11 @@ impl QemuGuest {
             HotpluggableDevice::Growth { to, .. } => {
                 let dimms = self.dimm_slots.dimms_for(to.memory_mib).ok_or_else(not_in_spec)?;
                 let _running = self.lock_running().await?;
-                // After any failure it may have a part of them.
-                let grown = self.machine.grow(to.vcpus, dimms).await;
-                grown.map_err(|error| HotplugError::Unknown(error_context("its vCPUs and memory")(error)))?;
+                let what = "its vCPUs and memory";
+                self.machine.grow(to.vcpus, dimms).await.map_err(|error| match error {
+                    GrowError::AtFirstDevice(error) => classify_error(error, what),
+                    GrowError::Partly(error) => HotplugError::Unknown(error_context(what)(error)),
+                })?;
                 if let Ok(vcpus) = self.machine.vcpu_stats().await {
                     self.lockstep().vcpus = Some(vcpus.into());
                 }

@@ -13,7 +13,7 @@ use pollux_replication::{GuestResult, dirty_page_readers::FormerPairDirtyPages};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{blocking, error_context},
+    super::{blocking, error_context, retained_memory::RETENTION},
     QemuGuest,
 };
 
@@ -21,9 +21,6 @@ use super::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a pass that left small pages. It doubles each time, because a failing pass makes the kernel compact memory.
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(5);
-/// How long the traces of former pairs keep the tracking on: as long as the other node retains its memory. If it
-/// returns later, all pages are compared (safety rule 26).
-const TRACE_LIFETIME: Duration = Duration::from_secs(60);
 
 impl QemuGuest {
     /// Runs until the machine ends.
@@ -57,12 +54,16 @@ impl QemuGuest {
             } else {
                 drop(tracker);
             }
-            // Swapping does not change this figure, so nothing is swapped in for the sake of huge pages.
+            // Swapping does not change this figure, so swapping alone triggers no pass.
             let allocated = Some(self.memory.allocated_bytes().map_err(error_context("its memory"))?);
             if allocated == collapsed_bytes || Instant::now() < retry_at || !huge_pages_enabled() {
                 continue;
             }
-            match self.collapse(&mut collapser).await? {
+            let progress = self.collapse(&mut collapser).await.unwrap_or_else(|error| {
+                tracing::debug!(vm = self.name(), %error, "cannot put the guest's memory into huge pages");
+                HugePageProgress::Incomplete
+            });
+            match progress {
                 HugePageProgress::Complete => (collapsed_bytes, delay) = (allocated, POLL_INTERVAL),
                 HugePageProgress::Incomplete => {
                     delay = RETRY_DELAY_MAX.min(delay * 2);
@@ -73,11 +74,13 @@ impl QemuGuest {
         }
     }
 
+    /// Drops the traces of former pairs, which keep the tracking on, once the other node no longer retains its memory.
+    /// If it returns later, all pages are compared (safety rule 26).
     fn expire_traces(&self, last_paired: &mut Instant) {
         let mut lockstep = self.lockstep();
         if lockstep.secondaries > lockstep.last_released {
             *last_paired = Instant::now();
-        } else if last_paired.elapsed() >= TRACE_LIFETIME {
+        } else if last_paired.elapsed() >= RETENTION {
             lockstep.traces = FormerPairDirtyPages::default();
         }
     }

@@ -154,8 +154,8 @@ impl ReplicableGuest for QemuGuest {
         self.run.with_clock(|clock| clock.target())
     }
 
-    fn inherit_clock_target(&self, target: Option<GuestClockTarget>) {
-        self.run.with_clock(|clock| clock.inherit(target));
+    fn inherit_clock_target(&self, target: Option<GuestClockTarget>, arrived: Instant) {
+        self.run.with_clock(|clock| clock.inherit(target, arrived));
     }
 
     fn vcpu_times(&self) -> Vec<Duration> {
