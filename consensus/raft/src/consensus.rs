@@ -13,14 +13,20 @@ use pollux_state::{
     id::{Incarnation, NodeId},
 };
 use pollux_wire::limits;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     election_state::{self, PolledRaftElectionState},
     election_stats::{ElectionCounter, ElectionStats},
+    group_commit::{GroupCommit, QUEUED_PROPOSALS_MAX, QueuedProposal},
     ha_lease_grants::LeaseGrantTable,
-    leader_tracking, liveness,
+    leader_tracking,
+    linearizable_read::{self, ConfirmationRequest, QUEUED_CONFIRMATIONS_MAX},
+    liveness,
     liveness::HeartbeatTracker,
     log_failure_recovery,
     log_failure_recovery::diskless_follower,
@@ -30,10 +36,11 @@ use crate::{
     openraft_types::{Leadership, Raft, RaftMember},
     peers::RaftPeers,
     pre_vote,
-    propose::{ProposalAppendTracker, ProposeError},
+    propose::ProposeError,
     rpc_messages::ConsensusNetwork,
     store::{
         RaftStoreOpenMode,
+        activity::StoreActivity,
         database::{RaftStoreError, RaftStoreId, RaftStoreLocation},
         fault_injection::InjectedRaftLogFault,
         log::RaftLogStore,
@@ -131,6 +138,9 @@ struct ConsensusInner {
     /// of new members otherwise.
     calling_leader: Mutex<Option<(NodeId, SocketAddr)>>,
     lost_entries: watch::Sender<Option<LostLogEntries>>,
+    proposal_queue: mpsc::Sender<QueuedProposal>,
+    proposal_calls: tokio::sync::Semaphore,
+    confirmation_queue: mpsc::Sender<ConfirmationRequest>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -142,10 +152,12 @@ impl Consensus {
     ) -> Result<Self, ConsensusStartError> {
         let (view, watched) = watch::channel(AppliedState::default());
         let peers = RaftPeers::new(network, watched.clone(), config.timing.heartbeat);
-        let (in_flight, view) = (Arc::default(), Arc::new(view));
-        let shared = RaftEngineShared { config, peers, in_flight, view, log_faults: Arc::default() };
+        let (activity, view) = (Arc::new(StoreActivity::new(config.node.0)), Arc::new(view));
+        let shared = RaftEngineShared { config, peers, activity, view, log_faults: Arc::default() };
         let engine = RaftEngine::start(&shared, RaftStoreOpenMode::Startup).await?;
         let leadership = engine.raft.server_metrics().borrow().clone();
+        let (proposal_queue, proposals) = mpsc::channel(QUEUED_PROPOSALS_MAX);
+        let (confirmation_queue, confirmations) = mpsc::channel(QUEUED_CONFIRMATIONS_MAX);
         let consensus = Self(Arc::new(ConsensusInner {
             shared,
             engine: watch::Sender::new(engine),
@@ -164,9 +176,16 @@ impl Consensus {
             leases: Arc::new(LeaseGrantTable::new()),
             calling_leader: Mutex::default(),
             lost_entries: watch::Sender::new(None),
+            proposal_queue,
+            proposal_calls: tokio::sync::Semaphore::new(crate::propose::PROPOSAL_CALLS_MAX),
+            confirmation_queue,
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
+        let (this, activity) = (consensus.clone(), consensus.shared().activity.clone());
+        let (leadership, view) = (consensus.leadership(), consensus.watch());
+        consensus.spawn(GroupCommit { raft: move || this.raft(), leadership, view, activity }.run(proposals));
+        consensus.spawn(linearizable_read::run(consensus.clone(), confirmations));
         consensus.start_tasks();
         Ok(consensus)
     }
@@ -373,8 +392,20 @@ impl Consensus {
         &self.0.removal_lock
     }
 
-    pub(crate) fn in_flight(&self) -> &Arc<ProposalAppendTracker> {
-        &self.0.shared.in_flight
+    pub(crate) fn activity(&self) -> &StoreActivity {
+        &self.0.shared.activity
+    }
+
+    pub(crate) fn proposal_queue(&self) -> &mpsc::Sender<QueuedProposal> {
+        &self.0.proposal_queue
+    }
+
+    pub(crate) fn proposal_calls(&self) -> &tokio::sync::Semaphore {
+        &self.0.proposal_calls
+    }
+
+    pub(crate) fn confirmation_queue(&self) -> &mpsc::Sender<ConfirmationRequest> {
+        &self.0.confirmation_queue
     }
 
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
@@ -387,6 +418,7 @@ impl Consensus {
     }
 
     pub(crate) fn set_leadership(&self, leadership: Leadership) {
+        self.peers().pacing().set_learners(leadership.membership_config.membership().learner_ids());
         self.0.leadership.send_if_modified(|known| std::mem::replace(known, leadership) != *known);
     }
 

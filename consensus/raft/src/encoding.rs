@@ -39,7 +39,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RaftCodecEr
     Ok(cbor_record::decode(bytes, MESSAGE)?)
 }
 
-/// Checks that a proposal is small enough for the log.
-pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<(), RaftCodecError> {
-    Ok(cbor_record::encode(proposal, PROPOSAL).map(drop)?)
+/// Checks that a proposal is small enough for the log, and returns its size in bytes.
+pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<usize, RaftCodecError> {
+    Ok(cbor_record::encode(proposal, PROPOSAL)?.len())
 }

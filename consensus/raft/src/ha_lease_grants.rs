@@ -34,6 +34,7 @@ const LEASE: Duration = Duration::from_millis(LEASE_MS);
 #[derive(Debug)]
 pub(crate) struct LeaseGrantTable {
     grants: Mutex<TermLeaseGrants>,
+    created: Instant,
 }
 
 #[derive(Debug)]
@@ -62,7 +63,16 @@ pub(crate) struct LeaseRenewalDenialGuard {
 
 impl LeaseGrantTable {
     pub(crate) fn new() -> Self {
-        Self { grants: Mutex::new(TermLeaseGrants::new(0)) }
+        Self { grants: Mutex::new(TermLeaseGrants::new(0)), created: Instant::now() }
+    }
+
+    /// Waits for the next of the instants at which a cluster of this size handles renewals, so that they share a
+    /// leadership check: 10 ms apart for every 20 nodes.
+    async fn wait_for_other_renewals(&self, nodes: usize) {
+        let interval_us = nodes as u128 / 20 * 10_000;
+        if let Some(passed_us) = self.created.elapsed().as_micros().checked_rem(interval_us) {
+            tokio::time::sleep(Duration::from_micros(u64::try_from(interval_us - passed_us).unwrap_or_default())).await;
+        }
     }
 
     /// Records that this node leads in `term`.
@@ -167,6 +177,8 @@ impl Consensus {
 
     /// On the leader, grants leases for the VMs that `node` owns at these generations in the committed state.
     pub(crate) async fn grant_leases(&self, node: NodeId, request: &GuestLeaseRequest, wait: Duration) -> LeaseReply {
+        let nodes = self.watch().borrow().state.nodes.len();
+        self.leases().wait_for_other_renewals(nodes).await;
         let term = match self.catch_up_as_leader(wait).await {
             Ok(term) => term,
             Err(why) => return LeaseReply::NotNow { why: why.to_string() },

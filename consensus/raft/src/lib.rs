@@ -13,7 +13,8 @@
 //! Tasks that run from start to shutdown: openraft's own; [`log_failure_recovery`] (restarts openraft when the log is writable
 //! again), [`election_state`] (polls the core's election state), [`pre_vote`] (pre-vote), [`leader_tracking`] (publishes the
 //! leader and sends its heartbeats), [`membership_reconciler`] (the leader adds joined nodes, replaces dead voters and drops
-//! removed nodes), [`liveness`] (node heartbeats and the leader's failure detector).
+//! removed nodes), [`liveness`] (node heartbeats and the leader's failure detector), [`group_commit`] (batches
+//! proposals), [`linearizable_read`] (confirms leadership).
 //!
 //! This package enforces safety rules 2 (an unknown outcome is not a "no": [`propose`]), 3 (read before acting:
 //! [`linearizable_read`]) and 7 (a node is fenced before its VMs restart elsewhere: [`ha_lease_grants`]). It also persists a vote before
@@ -25,8 +26,11 @@ mod consensus;
 mod election_state;
 mod election_stats;
 mod encoding;
+mod entry_data;
+mod group_commit;
 mod ha_lease_grants;
 mod leader_tracking;
+mod learner_pacing;
 mod linearizable_read;
 mod liveness;
 mod log_failure_recovery;
@@ -39,9 +43,12 @@ mod peers;
 mod pre_vote;
 mod propose;
 pub mod quorum_loss_recovery;
+mod retry_history;
 mod rpc_messages;
 mod rpc_server;
 mod seeded_runtime;
+#[cfg(feature = "stand-ins")]
+pub mod stand_in;
 mod status;
 mod store;
 #[cfg(test)]

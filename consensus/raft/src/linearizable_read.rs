@@ -3,13 +3,18 @@
 //! The leader notes the committed index, and then asks a majority whether it still leads; a leader that was replaced
 //! learns it there. It always asks after the request has arrived, and never answers from memory. The requesting node
 //! then waits until it has applied that index itself.
+//!
+//! Requests that arrive during one round of asking share the next. One task per node runs the rounds, until shutdown.
 
 use std::time::Duration;
 
 use openraft::error::{CheckIsLeaderError, RaftError};
 use pollux_state::id::NodeId;
 use pollux_wire::rpc_error_codes::RemoteError;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
 
 use crate::{
     consensus::Consensus,
@@ -19,6 +24,12 @@ use crate::{
 
 /// Delay before the next attempt if nothing has changed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Requests that may wait for the next round. Further ones wait for room.
+pub(crate) const QUEUED_CONFIRMATIONS_MAX: usize = 8192;
+
+/// A request to confirm this node's leadership.
+pub(crate) type ConfirmationRequest = oneshot::Sender<Result<ConfirmedLeader, LeadershipCheckError>>;
 
 /// The reason why a read may be outdated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +55,7 @@ pub enum LinearizableReadError {
 }
 
 /// The reason why a node cannot serve a request as leader now.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum LeadershipCheckError {
     #[error(transparent)]
     Raft(#[from] Box<RaftError<u64, CheckIsLeaderError<u64, RaftMember>>>),
@@ -52,6 +63,8 @@ pub(crate) enum LeadershipCheckError {
     Remote(RemoteError),
     #[error("the leader's log is empty")]
     EmptyLog,
+    #[error("this node is shutting down")]
+    Stopping,
     #[error("not confirmed within {} ms", .0.as_millis())]
     Timeout(Duration),
     #[error("the leader has not applied up to {0} yet")]
@@ -138,21 +151,42 @@ impl Consensus {
             }
             // Include entries applied during the quorum check: one of them may have restarted the node's guests
             // elsewhere.
-            Ok(confirmed) => ReadIndexReply::Index(confirmed.index.max(self.watch().borrow().applied)),
+            Ok(confirmed) => {
+                let index = confirmed.index.max(self.watch().borrow().applied);
+                self.peers().pacing().expedite(node.0, index);
+                ReadIndexReply::Index(index)
+            }
             Err(why) => ReadIndexReply::NotNow { why: why.to_string() },
         }
     }
 
     /// Checks that this node leads, by asking a majority now.
     pub(crate) async fn confirm_leadership(&self, wait: Duration) -> Result<ConfirmedLeader, LeadershipCheckError> {
-        match tokio::time::timeout(wait, self.raft().get_read_log_id()).await {
-            Ok(Ok((Some(last), _applied))) => {
+        let (reply, replied) = oneshot::channel();
+        let confirmed = timeout(wait, async {
+            self.confirmation_queue().send(reply).await.ok()?;
+            replied.await.ok()
+        });
+        confirmed.await.map_err(|_| LeadershipCheckError::Timeout(wait))?.ok_or(LeadershipCheckError::Stopping)?
+    }
+}
+
+/// Confirms this node's leadership for those who ask, until the consensus layer stops.
+pub(crate) async fn run(consensus: Consensus, mut queue: mpsc::Receiver<ConfirmationRequest>) {
+    let mut waiting = Vec::new();
+    while queue.recv_many(&mut waiting, QUEUED_CONFIRMATIONS_MAX).await > 0 {
+        let (raft, waiting) = (consensus.raft(), std::mem::take(&mut waiting));
+        let round = consensus.spawn(async move {
+            let confirmed = match raft.get_read_log_id().await {
                 // This is at least the first entry of the leader's own term, so nothing of a later term is committed.
-                Ok(ConfirmedLeader { term: last.leader_id.term, index: last.index })
-            }
-            Ok(Ok((None, _applied))) => Err(LeadershipCheckError::EmptyLog),
-            Ok(Err(error)) => Err(Box::new(error).into()),
-            Err(_) => Err(LeadershipCheckError::Timeout(wait)),
-        }
+                Ok((Some(last), _applied)) => Ok(ConfirmedLeader { term: last.leader_id.term, index: last.index }),
+                Ok((None, _applied)) => Err(LeadershipCheckError::EmptyLog),
+                Err(error) => Err(Box::new(error).into()),
+            };
+            // Some may have stopped waiting.
+            waiting.into_iter().for_each(|reply| drop(reply.send(confirmed.clone())));
+        });
+        // A round that has lost a message continues beside the next one.
+        let _ = timeout(consensus.timing().heartbeat, round).await;
     }
 }

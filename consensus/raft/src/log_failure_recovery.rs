@@ -67,7 +67,7 @@ async fn publish_leadership(consensus: &Consensus, engine: &RaftEngine) -> std::
     }
 }
 
-/// Keeps [`Consensus::log_health`] up to date.
+/// Keeps [`Consensus::log_health`] up to date, and the log short.
 async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> std::convert::Infallible {
     let reserve = match &consensus.shared().config.store {
         RaftStoreLocation::Dir { path, .. } => Some(RaftLogSpaceReserve::new(path)),
@@ -82,6 +82,11 @@ async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> std::conver
         if stuck >= STUCK_AFTER {
             report_hung_disk(consensus, stuck);
             continue;
+        }
+        // openraft counts entries, of which each may hold hundreds of proposals.
+        if consensus.activity().proposals_since_snapshot() >= consensus.shared().config.retention.snapshot_after {
+            // A stopped engine is detected elsewhere.
+            let _ = engine.raft.trigger().snapshot().await;
         }
         if let Some(reserve) = &reserve
             && checked.is_none_or(|at| at.elapsed() >= SPACE_CHECK_INTERVAL)

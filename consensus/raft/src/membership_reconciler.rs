@@ -22,8 +22,8 @@ use crate::{
     voter_selection::{self, VoterCandidate, VoterHealth},
 };
 
-/// Maximum number of entries that a learner may lack to become a voter.
-const VOTER_LAG_MAX: u64 = 64;
+/// Maximum number of entries that a learner may lack to become a voter. In a busy cluster, learners get them late.
+const VOTER_LAG_MAX: u64 = 256;
 /// Maximum time for one change of membership before the situation is examined again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between examinations if nothing has changed.

@@ -15,10 +15,10 @@ use crate::{
     consensus::{ConsensusConfig, ConsensusStartError, openraft_config},
     openraft_types::{Raft, StorageError, Vote},
     peers::RaftPeers,
-    propose::ProposalAppendTracker,
     seeded_runtime::with_seed,
     store::{
         self, OpenedRaftStore, RaftStoreOpenMode,
+        activity::StoreActivity,
         database::{RaftLogDatabase, RaftStoreId},
         fault_injection::LogFaultInjector,
         log::RaftLogStore,
@@ -33,7 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RaftEngineShared {
     pub(crate) config: ConsensusConfig,
     pub(crate) peers: RaftPeers,
-    pub(crate) in_flight: Arc<ProposalAppendTracker>,
+    pub(crate) activity: Arc<StoreActivity>,
     pub(crate) view: Arc<watch::Sender<AppliedState>>,
     pub(crate) log_faults: Arc<LogFaultInjector>,
 }
@@ -58,13 +58,13 @@ impl RaftEngine {
     }
 
     async fn open(shared: &RaftEngineShared, mode: RaftStoreOpenMode) -> Result<Self, ConsensusStartError> {
-        let RaftEngineShared { config, peers, in_flight, view, log_faults } = shared;
+        let RaftEngineShared { config, peers, activity, view, log_faults } = shared;
         // An injected disk fault lasts until its deadline.
         log_faults.check()?;
         let raft_config = Arc::new(openraft_config(config)?);
-        let (rules, in_flight, view) = (config.rules.clone(), Arc::clone(in_flight), Arc::clone(view));
+        let (rules, activity, view) = (config.rules.clone(), Arc::clone(activity), Arc::clone(view));
         let OpenedRaftStore { log, machine, writer, disk } =
-            store::open(&config.store, mode, rules, in_flight, view).await?;
+            store::open(&config.store, mode, rules, activity, view).await?;
         disk.set_faults(Arc::clone(log_faults));
         let started = async {
             step_down(&mut log.clone(), config.node).await?;

@@ -5,17 +5,19 @@ use std::{
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
 };
 
-use pollux_state::{AppliedEntry, Proposal};
+use pollux_state::LogEntryPosition;
 use serde::{Deserialize, Serialize};
 
-use crate::seeded_runtime::SeedableRaftRuntime;
+use crate::{
+    entry_data::{EntryData, EntryOutcomes},
+    seeded_runtime::SeedableRaftRuntime,
+};
 
 openraft::declare_raft_types!(
-    /// Proposals go in, outcomes come out. Entries that are not proposals (a leader's first one, a change of
-    /// membership) answer `None`.
+    /// Proposals go in, outcomes come out. A leader's first entry and a change of membership have neither.
     pub(crate) TypeConfig:
-        D = Proposal,
-        R = Option<AppliedEntry>,
+        D = EntryData,
+        R = EntryOutcomes,
         NodeId = u64,
         Node = RaftMember,
         SnapshotData = Cursor<Vec<u8>>,
@@ -34,6 +36,10 @@ pub(crate) type Metrics = openraft::RaftMetrics<u64, RaftMember>;
 pub(crate) type Leadership = openraft::metrics::RaftServerMetrics<u64, RaftMember>;
 pub(crate) type Fatal = openraft::error::Fatal<u64>;
 pub(crate) type StorageError = openraft::StorageError<u64>;
+
+pub(crate) fn position(id: LogId) -> LogEntryPosition {
+    LogEntryPosition { index: id.index, term: id.leader_id.term }
+}
 
 /// A node in the log's own membership entries: enough to reach it before the first proposal is applied. Afterwards the
 /// address in the applied state takes precedence, because a node may return at another address.

@@ -3,6 +3,7 @@
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
 use openraft::{
+    EntryPayload,
     error::{NetworkError, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory},
     raft::{
@@ -11,14 +12,17 @@ use openraft::{
     },
 };
 use pollux_state::{AppliedState, id::NodeId};
+use pollux_wire::limits::ENTRIES_PER_APPEND_MAX;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
+    learner_pacing::LearnerPacing,
     lost_entry_detection::{AppendEntriesRange, FollowerAcks, FollowerLastAckedEntry},
     openraft_types::{RaftMember, TypeConfig},
     rpc_messages::{
         Append, ConsensusNetwork, RaftRpc, RaftRpcError, ReportLostEntries, RequestVote, SnapshotChunk, call_rpc,
     },
+    store::log::REPLICATION_BYTES_MAX,
 };
 
 /// The network, with the known addresses. Cheap to clone.
@@ -31,6 +35,7 @@ pub(crate) struct RaftPeers {
     /// The message of a peer that no longer admits this node.
     removal_notice: Arc<watch::Sender<Option<String>>>,
     acks: Arc<FollowerAcks>,
+    pacing: Arc<LearnerPacing>,
     /// The term in which this leader sends nothing, and until when.
     muted: Arc<watch::Sender<Option<(u64, Instant)>>>,
 }
@@ -41,7 +46,19 @@ impl RaftPeers {
         view: watch::Receiver<AppliedState>,
         backoff: Duration,
     ) -> Self {
-        Self { network, view, backoff, removal_notice: Arc::default(), acks: Arc::default(), muted: Arc::default() }
+        Self {
+            network,
+            view,
+            backoff,
+            removal_notice: Arc::default(),
+            acks: Arc::default(),
+            pacing: Arc::default(),
+            muted: Arc::default(),
+        }
+    }
+
+    pub(crate) fn pacing(&self) -> &LearnerPacing {
+        &self.pacing
     }
 
     /// No entry and no heartbeat of `term` is sent until then.
@@ -143,6 +160,15 @@ impl RaftPeerClient {
     }
 }
 
+/// True if the message may have had no room for all entries, so that its receiver is catching up.
+fn is_full(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let bytes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(data) => data.batch_bytes(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    });
+    request.entries.len() >= ENTRIES_PER_APPEND_MAX || bytes.sum::<usize>() >= REPLICATION_BYTES_MAX / 2
+}
+
 /// A follower has lost entries.
 #[derive(Debug, thiserror::Error)]
 #[error("it lacks entries that it had acknowledged")]
@@ -158,12 +184,17 @@ impl RaftNetwork<TypeConfig> for RaftPeerClient {
             let error = RaftRpcError::NotSent("this leader is waiting for the others to elect a new one".to_owned());
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let asked = AppendEntriesRange::from_request(&rpc);
+        let (asked, started) = (AppendEntriesRange::from_request(&rpc), Instant::now());
         let response = self.call::<Append, _>(&rpc, &option).await?;
-        match self.peers.acks.check_response(self.target, &asked, &response) {
-            Some(lost) => Err(self.report_lost_entries(lost, &option).await),
-            None => Ok(response),
+        if let Some(lost) = self.peers.acks.check_response(self.target, &asked, &response) {
+            return Err(self.report_lost_entries(lost, &option).await);
         }
+        // openraft collects entries for the next message until this one is answered.
+        if let Some(last) = rpc.entries.last().filter(|_| response.is_success() && !is_full(&rpc)) {
+            let delivered = last.log_id.index.min(rpc.leader_commit.map_or(0, |id| id.index));
+            self.peers.pacing.wait(self.target, delivered, started + option.hard_ttl() / 2).await;
+        }
+        Ok(response)
     }
 
     async fn install_snapshot(

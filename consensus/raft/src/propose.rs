@@ -2,36 +2,30 @@
 //!
 //! The same proposal, with the same id, is sent to the current leader until there is an answer or the time is up. An
 //! attempt without an answer may still succeed, so it is never reported as a "no" (safety rule 2). Applying an id twice
-//! changes the state once and gives the same answer, so repeating a proposal is safe.
+//! changes the state once and gives the same answer, so repeating a proposal is safe ([`crate::retry_history`]).
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
-use openraft::{EntryPayload, ServerState, error::ClientWriteError, error::RaftError};
-use parking_lot::Mutex;
+use openraft::ServerState;
 use pollux_state::{
     AppliedEntry, Proposal, Refusal,
     id::{NodeId, OpId},
 };
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
-    task::JoinHandle,
     time::{Instant, sleep_until, timeout},
 };
 
 use crate::{
     consensus::Consensus,
     encoding::{RaftCodecError, check_proposal},
+    entry_data::Attempt,
+    group_commit::{ProposalWaiter, QueuedProposal},
     ha_lease_grants::LeaseRenewalDenialGuard,
     leader_tracking,
     node_removal::LeaderProposalVeto,
-    openraft_types::{Entry, Raft, Vote},
+    openraft_types::Vote,
+    retry_history::{RetryHistory, RetryVerdict},
     rpc_messages::{Propose, ProposeReply, ProposeRequest, RaftRpcError},
 };
 
@@ -39,11 +33,14 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one attempt. The retry may go to a new leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Proposals that a node has in flight to the leader. The connection's other calls stay free for heartbeats and leases.
+pub(crate) const PROPOSAL_CALLS_MAX: usize = pollux_wire::limits::CALLS_PER_CONNECTION_MAX / 2;
 
 /// The reason why the outcome of a proposal is missing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It may be in the log now or later. Do only what both outcomes allow, or repeat it with the same id.
+    /// It may be in the log now or later. Do only what both outcomes allow. Repeat it only if its command names the
+    /// generation or version that it changes.
     #[error(
         "the outcome of proposal {id} is unknown after {waited_ms} ms ({last}); read the state before acting on it"
     )]
@@ -54,6 +51,12 @@ pub enum ProposeError {
         waited_ms: u128,
         /// The result of the last attempt.
         last: String,
+    },
+    /// It may have taken effect, so long ago that the log has forgotten. It will not take effect any more.
+    #[error("the outcome of proposal {id} is no longer known; read the state before acting on it")]
+    Forgotten {
+        /// The proposal's id.
+        id: OpId,
     },
     /// No node accepted it: it will definitely not take effect.
     #[error("no leader accepted proposal {id} within {waited_ms} ms ({last}); nothing has changed, try again")]
@@ -79,7 +82,7 @@ impl ProposeError {
     /// True if it may have taken effect, or may still do so.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::Unknown { .. })
+        matches!(self, Self::Unknown { .. } | Self::Forgotten { .. })
     }
 }
 
@@ -97,10 +100,18 @@ pub(crate) enum InvalidProposal {
 impl Consensus {
     /// Retries indefinitely until the proposal is applied, and returns the outcome. If the future is dropped, the
     /// outcome is unknown.
+    ///
+    /// The command must name the generation or version that it changes. If this node misses so many entries that the
+    /// outcome is forgotten, it is proposed afresh, and that comparison refuses a repetition.
     pub async fn propose_until_applied(&self, proposal: Proposal) -> AppliedEntry {
+        let mut history = RetryHistory::default();
         loop {
-            match self.propose(proposal.clone(), ATTEMPT_TIMEOUT).await {
+            match self.propose_again(&mut history, proposal.clone(), None, ATTEMPT_TIMEOUT).await {
                 Ok(applied) => return applied,
+                Err(error @ ProposeError::Forgotten { .. }) => {
+                    tracing::warn!(%error, command = ?proposal.command, "proposing it afresh");
+                    history = RetryHistory::default();
+                }
                 Err(error @ ProposeError::Refused { .. }) => {
                     tracing::error!(%error, command = ?proposal.command, "a proposal was refused before it reached the log");
                     tokio::time::sleep(ATTEMPT_TIMEOUT).await;
@@ -133,6 +144,16 @@ impl Consensus {
     /// [`ProposeError`]; `Refused` if that node is alive or was very recently.
     pub async fn propose_while_lost(
         &self,
+        proposal: Proposal,
+        lost: Option<NodeId>,
+        deadline: Duration,
+    ) -> Result<AppliedEntry, ProposeError> {
+        self.propose_again(&mut RetryHistory::default(), proposal, lost, deadline).await
+    }
+
+    async fn propose_again(
+        &self,
+        history: &mut RetryHistory,
         mut proposal: Proposal,
         lost: Option<NodeId>,
         deadline: Duration,
@@ -143,36 +164,46 @@ impl Consensus {
         if let Err(why) = self.validate_proposal(self.node(), &proposal) {
             return Err(ProposeError::Refused { id, why: why.to_string() });
         }
-        let mut maybe_appended = false;
         let mut last = "no leader is known".to_owned();
         let mut leadership = self.leadership();
         loop {
+            let verdict = history.review(id, &self.watch().borrow());
+            match verdict {
+                Some(RetryVerdict::Applied(applied)) => return Ok(applied),
+                Some(RetryVerdict::Forgotten) => return Err(ProposeError::Forgotten { id }),
+                None => {}
+            }
             let leader = leadership.borrow_and_update().current_leader;
             if let Some(leader) = leader {
                 let left = end.saturating_duration_since(Instant::now());
                 proposal.command.record_wait(u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX));
-                let attempt = tokio::select! {
-                    attempt = self.attempt(NodeId(leader), &proposal, lost, left.min(ATTEMPT_TIMEOUT)) => attempt,
+                let attempt = Attempt { proposal: proposal.clone(), absent_until: history.absent_until };
+                let reply = tokio::select! {
+                    reply = self.attempt(NodeId(leader), attempt, lost, left.min(ATTEMPT_TIMEOUT)) => reply,
                     // Another node leads: waiting for this one is useless, although it may have appended the entry.
                     Ok(_) = leadership.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => {
                         ProposeReply::Unknown { why: format!("{} is no longer the leader", NodeId(leader)) }
                     }
                 };
-                match attempt {
+                match reply {
                     ProposeReply::Applied(applied) => return Ok(applied),
                     ProposeReply::NotAppended { why, .. } => last = why,
                     ProposeReply::Unknown { why } => {
-                        maybe_appended = true;
+                        history.may_be_appended = true;
                         last = why;
                     }
-                    ProposeReply::Refused { why } if maybe_appended => last = why,
+                    ProposeReply::Skipped { index } => {
+                        history.record_skip(index);
+                        last = "this node is far behind the leader".to_owned();
+                    }
+                    ProposeReply::Refused { why } if history.may_be_appended => last = why,
                     ProposeReply::Refused { why } => return Err(ProposeError::Refused { id, why }),
                 }
             }
             let now = Instant::now();
             if now >= end || self.is_stopping() {
                 let waited_ms = (now - started).as_millis();
-                return Err(if maybe_appended {
+                return Err(if history.may_be_appended {
                     ProposeError::Unknown { id, waited_ms, last }
                 } else {
                     ProposeError::NoLeader { id, waited_ms, last }
@@ -194,19 +225,27 @@ impl Consensus {
         // A node that does not know the command could no longer read its log.
         let state = self.watch().borrow().state.clone();
         state.check_level(&self.shared().config.rules, &proposal.command)?;
-        Ok(check_proposal(proposal)?)
+        Ok(check_proposal(proposal).map(drop)?)
     }
 
-    async fn attempt(&self, leader: NodeId, proposal: &Proposal, lost: Option<NodeId>, wait: Duration) -> ProposeReply {
+    async fn attempt(&self, leader: NodeId, attempt: Attempt, lost: Option<NodeId>, wait: Duration) -> ProposeReply {
         if leader == self.node() {
-            return self.append_as_leader(proposal.clone(), lost, wait).await;
+            return self.append_as_leader(attempt, lost, wait).await;
         }
+        let started = Instant::now();
+        let Ok(_permit) = timeout(wait, self.proposal_calls().acquire()).await else {
+            return ProposeReply::NotAppended { leader: None, why: "earlier proposals are still waiting".to_owned() };
+        };
+        let wait = wait.saturating_sub(started.elapsed());
         // A tenth of the time is reserved for the network.
         let wait_ms = u64::try_from((wait * 9 / 10).as_millis()).unwrap_or(u64::MAX);
-        let request = ProposeRequest { proposal: proposal.clone(), wait_ms, lost };
+        let request =
+            ProposeRequest { proposal: attempt.proposal, wait_ms, lost, absent_until: Some(attempt.absent_until) };
         let reply = self.peers().call::<Propose>(leader, self.known_address(leader), &request, wait);
         match reply.await {
-            Ok(reply @ (ProposeReply::Applied(_) | ProposeReply::Refused { .. })) => reply,
+            Ok(reply @ (ProposeReply::Applied(_) | ProposeReply::Refused { .. } | ProposeReply::Skipped { .. })) => {
+                reply
+            }
             Ok(ProposeReply::NotAppended { why, .. })
             | Err(RaftRpcError::NotSent(why) | RaftRpcError::NotAdmitted(why)) => {
                 ProposeReply::NotAppended { leader: None, why: format!("{leader}: {why}") }
@@ -218,38 +257,32 @@ impl Consensus {
         }
     }
 
-    /// Appends `proposal` to the local log, if this node leads and the node `lost` is indeed lost.
+    /// Appends a proposal to the local log, if this node leads and the node `lost` is indeed lost.
     pub(crate) async fn append_as_leader(
         &self,
-        mut proposal: Proposal,
+        mut attempt: Attempt,
         lost: Option<NodeId>,
         wait: Duration,
     ) -> ProposeReply {
-        let reserved = match self.reserve(&mut proposal, lost, wait).await {
+        let reserved = match self.reserve(&mut attempt.proposal, lost, wait).await {
             Ok(reserved) => reserved,
             Err(LeaderProposalVeto::Retry(why)) => return ProposeReply::NotAppended { leader: None, why },
             Err(LeaderProposalVeto::Reject(why)) => return ProposeReply::Refused { why },
         };
-        let (by, in_flight) = (proposal.by, self.in_flight().watch(proposal.id));
-        self.leases().record_proposal(self.leadership().borrow().vote.leader_id.term, by);
-        match timeout(wait, self.start_writing(proposal, reserved)).await {
-            Ok(Ok(Some(Ok(applied)))) => {
-                let term = self.leadership().borrow().vote.leader_id.term;
-                if self.leases().try_grant(term, by) {
-                    ProposeReply::Applied(applied)
-                } else {
-                    ProposeReply::Unknown { why: "its guests are being started elsewhere".to_owned() }
-                }
-            }
-            // openraft gives the same answer whether it refused the entry at once or removed it after it was in the log
-            // (where another node may have it, and win with it). The store knows the difference.
-            Ok(Ok(Some(Err(refused)))) if in_flight.was_appended() => ProposeReply::Unknown { why: refused.why },
-            Ok(Ok(Some(Err(refused)))) => ProposeReply::NotAppended { leader: refused.leader, why: refused.why },
-            Ok(Ok(None)) => ProposeReply::Unknown { why: "this node is shutting down".to_owned() },
-            Ok(Err(failed)) => ProposeReply::Unknown { why: failed.to_string() },
-            // openraft may still have it in its queue.
+        let (by, term) = (attempt.proposal.by, || self.leadership().borrow().vote.leader_id.term);
+        self.leases().record_proposal(term(), by);
+        let reply = match timeout(wait, self.commit(attempt, reserved)).await {
+            Ok(reply) => reply,
+            // It may still be in openraft's queue.
             Err(_) => ProposeReply::Unknown { why: format!("not applied within {} ms", wait.as_millis()) },
+        };
+        if let ProposeReply::Applied(AppliedEntry { index, .. }) | ProposeReply::Skipped { index } = reply {
+            if !self.leases().try_grant(term(), by) {
+                return ProposeReply::Unknown { why: "its guests are being started elsewhere".to_owned() };
+            }
+            self.peers().pacing().expedite(by.0, index);
         }
+        reply
     }
 
     /// Checks the preconditions for appending `proposal`, and takes the guards that keep them true.
@@ -282,22 +315,22 @@ impl Consensus {
         Ok(GuardsHeldUntilOutcome { removal: lock.map(|lock| (lock, leader_term)), block })
     }
 
-    /// Writes an entry, even if nobody waits for its outcome any more. The reservations last until that is known.
-    fn start_writing(
-        &self,
-        proposal: Proposal,
-        GuardsHeldUntilOutcome { removal, block }: GuardsHeldUntilOutcome,
-    ) -> JoinHandle<Option<Result<AppliedEntry, ProposalAppendFailure>>> {
-        let raft = self.raft();
-        let (ended, end) = oneshot::channel::<()>();
-        if let Some((lock, leader_term)) = removal {
+    /// Queues a proposal for the next entry. The guards are held until its outcome is known, even if this is dropped.
+    async fn commit(&self, attempt: Attempt, guards: GuardsHeldUntilOutcome) -> ProposeReply {
+        let bytes = match check_proposal(&attempt.proposal) {
+            Ok(bytes) => bytes,
+            Err(error) => return ProposeReply::Refused { why: error.to_string() },
+        };
+        let ((ended, end), (reply, replied)) = (oneshot::channel(), oneshot::channel());
+        if let Some((lock, leader_term)) = guards.removal {
             self.hold_removal_lock(lock, leader_term, end);
         }
-        self.spawn(async move {
-            let written = write(&raft, proposal).await;
-            drop((ended, block));
-            written
-        })
+        let waiter = ProposalWaiter { reply, _guards: Box::new((ended, guards.block)) };
+        if self.proposal_queue().try_send(QueuedProposal { attempt, bytes, waiter }).is_err() {
+            let why = "it is overloaded or shutting down".to_owned();
+            return ProposeReply::NotAppended { leader: None, why };
+        }
+        replied.await.unwrap_or_else(|_| ProposeReply::Unknown { why: "this node is shutting down".to_owned() })
     }
 
     /// Holds the removal lock until the outcome is known or this node no longer leads. openraft may never report the
@@ -321,76 +354,4 @@ struct GuardsHeldUntilOutcome {
     /// The lock that serializes removals, and the term in which this one was checked.
     removal: Option<(OwnedMutexGuard<()>, u64)>,
     block: Option<LeaseRenewalDenialGuard>,
-}
-
-struct ProposalAppendFailure {
-    leader: Option<NodeId>,
-    why: String,
-}
-
-async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, ProposalAppendFailure> {
-    let failure = |leader, why: &str| ProposalAppendFailure { leader, why: why.to_owned() };
-    match raft.client_write(proposal).await {
-        Ok(written) => written.data.ok_or_else(|| failure(None, "the entry was applied without an outcome")),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(failure(forward.leader_id.map(NodeId), "this node is not the leader"))
-        }
-        Err(error) => Err(failure(None, &error.to_string())),
-    }
-}
-
-/// Tracks which of the proposals in progress have reached the store.
-#[derive(Debug, Default)]
-pub(crate) struct ProposalAppendTracker {
-    watched: Mutex<BTreeMap<OpId, InFlightProposal>>,
-}
-
-#[derive(Debug, Default)]
-struct InFlightProposal {
-    watchers: usize,
-    appended: Arc<AtomicBool>,
-}
-
-impl ProposalAppendTracker {
-    fn watch(self: &Arc<Self>, id: OpId) -> InFlightProposalGuard {
-        let mut watched = self.watched.lock();
-        let entry = watched.entry(id).or_default();
-        entry.watchers += 1;
-        InFlightProposalGuard { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
-    }
-
-    /// Records that the store got `entry`.
-    pub(crate) fn appended(&self, entry: &Entry) {
-        if let EntryPayload::Normal(proposal) = &entry.payload {
-            let watched = self.watched.lock();
-            if let Some(watched) = watched.get(&proposal.id) {
-                watched.appended.store(true, Ordering::Release);
-            }
-        }
-    }
-}
-
-/// One attempt for one proposal, from before openraft gets it until its outcome is known.
-struct InFlightProposalGuard {
-    all: Arc<ProposalAppendTracker>,
-    id: OpId,
-    appended: Arc<AtomicBool>,
-}
-
-impl InFlightProposalGuard {
-    fn was_appended(&self) -> bool {
-        self.appended.load(Ordering::Acquire)
-    }
-}
-
-impl Drop for InFlightProposalGuard {
-    fn drop(&mut self) {
-        let mut watched = self.all.watched.lock();
-        if let Some(entry) = watched.get_mut(&self.id) {
-            entry.watchers -= 1;
-            if entry.watchers == 0 {
-                watched.remove(&self.id);
-            }
-        }
-    }
 }

@@ -136,6 +136,9 @@ pub(crate) struct ProposeRequest {
     /// node itself may block the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lost: Option<NodeId>,
+    /// See [`pollux_state::ClusterState::apply_attempt`]. Older proposers do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) absent_until: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -155,6 +158,11 @@ pub(crate) enum ProposeReply {
     },
     /// The leader rejected it; this request definitely did not append it.
     Refused { why: String },
+    /// This attempt came too late to be deduplicated, and had no effect.
+    Skipped {
+        /// Its entry.
+        index: u64,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -259,9 +267,15 @@ mod tests {
         let proposal = Proposal { user: None, trigger: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
         let pinned = json!({ "proposal": cancel, "wait_ms": 2000 });
-        assert_decodes_as(&pinned, &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None });
+        assert_decodes_as(
+            &pinned,
+            &ProposeRequest { absent_until: None, proposal: proposal.clone(), wait_ms: 2_000, lost: None },
+        );
         let pinned = json!({ "proposal": cancel, "wait_ms": 2000, "lost": 3 });
-        assert_decodes_as(&pinned, &ProposeRequest { proposal, wait_ms: 2_000, lost: Some(NodeId(3)) });
+        assert_decodes_as(
+            &pinned,
+            &ProposeRequest { absent_until: None, proposal, wait_ms: 2_000, lost: Some(NodeId(3)) },
+        );
         let done = ProposeReply::Applied(AppliedEntry { index: 9, outcome: ApplyOutcome::Done });
         assert_decodes_as(&json!({ "Applied": { "index": 9, "outcome": "Done" } }), &done);
         let elsewhere = ProposeReply::NotAppended { leader: Some(NodeId(1)), why: "no".into() };

@@ -10,6 +10,7 @@ use crate::{
     consensus::Consensus,
     election_state::LeaderAndVoters,
     encoding::{STORED, decode, encode},
+    entry_data::Attempt,
     openraft_types::{Raft, Vote},
     rpc_messages::{
         Append, Committed, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc,
@@ -69,11 +70,12 @@ impl Consensus {
                 reply::<PreVote>(&state.map_err(stopped)?.grants_pre_vote(&request))
             }
             Propose::METHOD => {
-                let ProposeRequest { proposal, wait_ms, lost } = decode_request::<Propose>(body)?;
+                let ProposeRequest { proposal, wait_ms, lost, absent_until } = decode_request::<Propose>(body)?;
                 self.validate_proposal(from, &proposal)
                     .map_err(|error| RaftRpcRefusal::NotAllowed(error.to_string()))?;
                 let wait = Duration::from_millis(wait_ms).min(PROPOSE_WAIT_MAX);
-                reply::<Propose>(&self.append_as_leader(proposal, lost, wait).await)
+                let attempt = Attempt { proposal, absent_until: absent_until.unwrap_or(u64::MAX) };
+                reply::<Propose>(&self.append_as_leader(attempt, lost, wait).await)
             }
             ReadIndex::METHOD => {
                 decode_request::<ReadIndex>(body)?;
@@ -116,11 +118,11 @@ async fn install_chunk(
     }
 }
 
-fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RaftRpcRefusal> {
+pub(crate) fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RaftRpcRefusal> {
     decode(body).map_err(|error| RaftRpcRefusal::Malformed(error.to_string()))
 }
 
-fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RaftRpcRefusal> {
+pub(crate) fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RaftRpcRefusal> {
     encode(reply).map_err(stopped)
 }
 

@@ -54,8 +54,8 @@ impl RaftTiming {
 /// Log compaction thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftLogRetention {
-    /// Number of entries after which a snapshot is taken. A node that is further behind gets the snapshot instead of
-    /// the entries.
+    /// Number of proposals after which a snapshot is taken. A snapshot costs as much as the state is large, and a
+    /// restart as much as there are proposals after it.
     pub snapshot_after: u64,
     /// Number of entries that are kept behind a snapshot, for nodes that are slightly behind.
     pub entries_kept: u64,
@@ -63,7 +63,7 @@ pub struct RaftLogRetention {
 
 impl Default for RaftLogRetention {
     fn default() -> Self {
-        Self { snapshot_after: 5_000, entries_kept: 1_000 }
+        Self { snapshot_after: 20_000, entries_kept: 1_000 }
     }
 }
 

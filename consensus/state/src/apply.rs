@@ -7,16 +7,20 @@
 mod access;
 mod affinity;
 mod balancing;
+pub mod changes;
 mod chaos;
+mod deduplication;
 mod disk_attachment;
 mod disk_serials;
 mod drains;
 mod failover_history;
+mod follow_ups;
 mod generation_ids;
 mod ha_restart;
 mod hotplug;
 mod jobs;
 mod lockstep_pairs;
+pub mod lookup;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;
@@ -43,7 +47,7 @@ mod witnesses;
 pub use pair_member_replacement::ReplaceSecondaryReason;
 
 use alloc::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     format,
     string::{String, ToString},
     sync::Arc,
@@ -56,6 +60,7 @@ use crate::{
     UnixMs,
     access::AccessControl,
     chaos::ChaosState,
+    collections::{IndexedTable, Queue, Table},
     command::{AppliedEntry, ApplyOutcome, Command, Proposal, Refusal, VmCommand, VolumeCommand},
     event::{ClusterEvent, Notice},
     failover_history::FailoverHistory,
@@ -63,7 +68,7 @@ use crate::{
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     job::NodeJob,
-    limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TRIGGER_MAX},
+    limits::{ClusterLimits, NAME_MAX, OPERATIONS_MAX, TRIGGER_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
     notifications::Notifications,
     operation::{Operation, OperationKind, OperationResult},
@@ -74,39 +79,39 @@ use crate::{
     volume::{Pool, Volume},
 };
 
-/// The replicated state of the cluster.
+/// The replicated state of the cluster. A clone is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     /// Its identity; `None` before `Found`.
     pub cluster: Option<ClusterId>,
     /// Members by id.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: Table<NodeId, Node>,
     /// The highest node id ever minted.
     pub last_node: NodeId,
     /// Join tokens by the SHA-256 of their secret.
     pub tokens: BTreeMap<[u8; 32], JoinTokenRecord>,
     /// VMs by id.
-    pub vms: BTreeMap<VmId, Vm>,
+    pub vms: IndexedTable<VmId, Vm>,
     /// The highest VM id ever minted.
     pub last_vm: VmId,
     /// Operations by id.
-    pub operations: BTreeMap<OpId, Operation>,
+    pub operations: IndexedTable<OpId, Operation>,
     /// Recent events, oldest first.
-    pub events: VecDeque<ClusterEvent>,
+    pub events: Queue<ClusterEvent>,
     /// The number of the newest event.
     pub last_event: u64,
     /// Outcomes of recent proposals, so that a repeated proposal gets the same answer.
-    pub outcomes: BTreeMap<OpId, AppliedEntry>,
+    pub outcomes: Table<OpId, AppliedEntry>,
     /// The keys of `outcomes`, oldest first.
-    pub outcome_order: VecDeque<OpId>,
+    pub outcome_order: Queue<OpId>,
     /// Nodes that were removed.
-    pub removed: BTreeMap<NodeId, RemovedNode>,
+    pub removed: Table<NodeId, RemovedNode>,
     /// Pools by id.
-    pub pools: BTreeMap<PoolId, Pool>,
+    pub pools: Table<PoolId, Pool>,
     /// The highest pool id ever minted.
     pub last_pool: PoolId,
     /// Volumes by id.
-    pub volumes: BTreeMap<VolumeId, Volume>,
+    pub volumes: IndexedTable<VolumeId, Volume>,
     /// The highest volume id ever minted.
     pub last_volume: VolumeId,
     /// The highest replica id ever minted, in any volume. A pool deletes its replicas with this id or a lower one that
@@ -140,8 +145,11 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "Notifications::is_unused")]
     pub notifications: Notifications,
     /// Imports and exports under way.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub jobs: BTreeMap<OpId, NodeJob>,
+    #[serde(default, skip_serializing_if = "Table::is_empty")]
+    pub jobs: Table<OpId, NodeJob>,
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub last_follow_ups: follow_ups::LastFollowUps,
 }
 
 /// A cluster that was recovered ([`crate::QuorumRecovery`]).
@@ -189,6 +197,7 @@ pub struct ApplySafetyChecks {
     compare_version: bool,
     compare_incarnation: bool,
     deduplicate: bool,
+    skip_late_retries: bool,
     await_lease: bool,
     scoped_rollback: bool,
     one_fault: bool,
@@ -204,6 +213,7 @@ impl Default for ApplySafetyChecks {
             compare_version: true,
             compare_incarnation: true,
             deduplicate: true,
+            skip_late_retries: true,
             await_lease: true,
             scoped_rollback: true,
             one_fault: true,
@@ -249,6 +259,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_deduplication() -> Self {
         Self { deduplicate: false, ..Self::default() }
+    }
+
+    /// A retry takes effect again once the first outcome is forgotten.
+    #[must_use]
+    pub fn without_late_retry_check() -> Self {
+        Self { skip_late_retries: false, ..Self::default() }
     }
 
     /// VMs are started elsewhere although their owner never committed to a lease.
@@ -333,10 +349,8 @@ impl ClusterState {
     /// The queued migration of `vm`, if any.
     #[must_use]
     pub fn queued_migration(&self, vm: VmId) -> Option<OpId> {
-        let of_vm = |operation: &&Operation| {
-            operation.is_queued() && matches!(operation.kind, OperationKind::Migrate { vm: moved, .. } if moved == vm)
-        };
-        self.operations.values().find(of_vm).map(|operation| operation.id)
+        let of_vm = |operation: &&Operation| operation.kind.vm_migration().is_some_and(|(moved, _)| moved == vm);
+        self.queued_operations().find(of_vm).map(|operation| operation.id)
     }
 
     /// The last finished migration of `vm`.
@@ -347,17 +361,6 @@ impl ClusterState {
         let ended = self.operations.values().filter(of_vm);
         let ended = ended.filter_map(|operation| Some((operation.ended.as_ref()?.0, operation)));
         ended.max_by_key(|(at, _)| *at).map(|(_, operation)| operation)
-    }
-
-    /// Records refusals like successes: a retry whose first answer was lost must not turn a "no" into a late "yes".
-    fn record_outcome(&mut self, id: OpId, applied: AppliedEntry) {
-        if self.outcome_order.len() >= OUTCOMES_MAX
-            && let Some(oldest) = self.outcome_order.pop_front()
-        {
-            self.outcomes.remove(&oldest);
-        }
-        self.outcome_order.push_back(id);
-        self.outcomes.insert(id, applied);
     }
 }
 
@@ -445,14 +448,7 @@ impl LogEntryApplier<'_> {
             Command::BeginBalance {} => self.begin_balance(),
             Command::EndBalance { op } => self.end_balance(*op, OperationResult::Balanced),
         }?;
-        self.end_pairs_without_disks();
-        self.review_successors();
-        self.review_rebuilds();
-        self.end_drains();
-        // Any entry may have freed a slot, or made a queued migration obsolete.
-        self.advance_queue();
-        self.prune_outages();
-        self.update_exposure();
+        self.follow_up();
         Ok(outcome)
     }
 
@@ -670,8 +666,10 @@ impl LogEntryApplier<'_> {
         }
         // A volume that is still migrating depends on the result of its operation.
         let needed = |op: OpId| self.state.migrating_volumes(op).next().is_some();
-        let finished = self.state.operations.values().filter(|it| it.ended.is_some() && !needed(it.id));
-        let Some(oldest) = finished.min_by_key(|operation| (operation.index, operation.id)).map(|it| it.id) else {
+        let finished = self.state.operations.values().filter(|it| it.ended.is_some());
+        let mut finished: Vec<(u64, OpId)> = finished.map(|it| (it.index, it.id)).collect();
+        finished.sort_unstable();
+        let Some((_, oldest)) = finished.into_iter().find(|(_, op)| !needed(*op)) else {
             return Err(Refusal::full("running operations", OPERATIONS_MAX));
         };
         self.state.operations.remove(&oldest);
@@ -733,7 +731,7 @@ impl LogEntryApplier<'_> {
 
     fn notice(&mut self, notice: Option<Notice>, subject: EventSubject, text: &str) {
         let state = &mut *self.state;
-        if state.events.len() >= EVENTS_MAX {
+        if state.events.len() >= ClusterLimits::at(state.level).events {
             state.events.pop_front();
         }
         state.last_event += 1;

@@ -1,13 +1,14 @@
 //! Failover history: how long it last took to resume or boot a VM elsewhere after its owner failed. Used for display,
 //! and for the alert on when failover last worked; no decision depends on it.
 
-use alloc::{collections::BTreeMap, string::String};
+use alloc::string::String;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     UnixMs,
+    collections::Table,
     id::{NodeId, Owner, VmId},
 };
 
@@ -20,7 +21,7 @@ pub struct FailoverHistory {
     /// The last one in which a VM was restarted.
     pub restart: Option<CompletedFailover>,
     /// VMs that have a new owner, but whose guest has sent nothing yet.
-    pub outages: BTreeMap<VmId, PendingFailover>,
+    pub outages: Table<VmId, PendingFailover>,
 }
 
 impl FailoverHistory {

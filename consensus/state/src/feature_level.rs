@@ -98,6 +98,8 @@ pub const LOCKSTEP_TPM_SINCE: u32 = 7;
 /// The level from which VMs can have more CPU flags, more than eight volumes, resource limits, hot-add, a random number
 /// generator and a generation ID.
 pub const LARGE_GUESTS_SINCE: u32 = 7;
+/// Daemons report the status of many VMs or volumes in one RPC.
+pub const STATUS_BATCHES_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.

@@ -17,7 +17,7 @@ const KINDS: [(&str, NameLookup); 5] = [
     ("pool-", |state, id| state.pools.get(&PoolId(id)).map(|pool| state.pool_location(pool.id))),
     ("volume-", |state, id| state.volumes.get(&VolumeId(id)).map(|volume| volume.name.clone())),
     ("replica-", |state, id| {
-        let replica = state.volumes.values().find_map(|volume| volume.replicas.get(&ReplicaId(id)))?;
+        let replica = state.volume_of_replica(ReplicaId(id))?.replicas.get(&ReplicaId(id))?;
         Some(state.pool_location(replica.pool))
     }),
 ];
@@ -70,9 +70,9 @@ impl ClusterState {
     fn is_name_in_use(&self, name: &str) -> bool {
         self.nodes.values().any(|node| node.name == name)
             || self.removed.values().any(|node| node.name == name)
-            || self.vms.values().any(|vm| vm.spec.name == name)
+            || self.vm_named(name).is_some()
             || self.pools.values().any(|pool| pool.name == name)
-            || self.volumes.values().any(|volume| volume.name == name)
+            || self.volume_named(name).is_some()
     }
 }
 

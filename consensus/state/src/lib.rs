@@ -33,6 +33,7 @@ extern crate std;
 pub mod access;
 pub mod apply;
 pub mod chaos;
+pub mod collections;
 pub mod command;
 pub mod event;
 pub mod failover_history;
@@ -69,7 +70,7 @@ mod tests;
 
 pub use apply::{
     AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, PreRecoveryCluster, ReplaceSecondaryReason,
-    quorum_recovery::QuorumRecovery,
+    changes, quorum_recovery::QuorumRecovery,
 };
 pub use command::{
     AccessCommand, AppliedEntry, ApplyOutcome, ChaosCommand, Command, JoinTokenRefusal, NotifyCommand, Proposal,

@@ -1,27 +1,60 @@
 //! Limits on everything that the cluster remembers (safety rule 20). Text lengths are in bytes. Together the limits
 //! keep the largest possible state below [`pollux_wire::limits::STATE_BYTES_MAX`]; a test builds and measures it.
 
+/// The level from which the limits are those below, and an entry may hold several proposals.
+pub const LARGE_CLUSTERS_SINCE: u32 = 7;
+
+/// The limits that depend on the cluster's level, because all nodes must refuse and forget alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterLimits {
+    /// See [`VMS_MAX`].
+    pub vms: usize,
+    /// See [`VOLUMES_MAX`].
+    pub volumes: usize,
+    /// See [`EVENTS_MAX`].
+    pub events: usize,
+    /// See [`OUTCOMES_MAX`].
+    pub outcomes: usize,
+    /// See [`TOKENS_MAX`].
+    pub tokens: usize,
+}
+
+impl ClusterLimits {
+    /// The limits at this level.
+    #[must_use]
+    pub const fn at(level: u32) -> Self {
+        if level >= LARGE_CLUSTERS_SINCE {
+            Self { vms: VMS_MAX, volumes: VOLUMES_MAX, events: EVENTS_MAX, outcomes: OUTCOMES_MAX, tokens: TOKENS_MAX }
+        } else {
+            Self { vms: 4096, volumes: 4096, events: 1024, outcomes: OUTCOMES_MAX_LEVEL_6, tokens: 64 }
+        }
+    }
+}
+
 /// Members, dead ones included.
 pub const NODES_MAX: usize = 256;
 /// Removed nodes whose names and keys are remembered; the oldest make room for new ones. Ids are never reused even so,
 /// because new ones are above [`crate::ClusterState::last_node`].
 pub const REMOVED_MAX: usize = 256;
 /// VMs.
-pub const VMS_MAX: usize = 4096;
-/// Join tokens. Expired ones make room for new ones.
-pub const TOKENS_MAX: usize = 64;
+pub const VMS_MAX: usize = 8192;
+/// Join tokens, used ones included. Expired ones make room for new ones. All hosts can join within minutes.
+pub const TOKENS_MAX: usize = 2 * NODES_MAX;
 /// Operations remembered, running ones included. Finished ones make room for new ones, the earliest accepted first.
 pub const OPERATIONS_MAX: usize = 256;
-/// Events remembered. The oldest make room for new ones.
-pub const EVENTS_MAX: usize = 1024;
-/// Proposals whose outcome is remembered. A proposal repeated after this many others counts as a new one, which the
-/// comparison of generations then refuses.
-pub const OUTCOMES_MAX: usize = 8192;
+/// Events remembered. The oldest make room for new ones. The loss of 20 hosts with 1,000 VMs writes about 18,000,
+/// rebuilds included.
+pub const EVENTS_MAX: usize = 32_768;
+/// Proposals whose outcome is remembered: several attempts' worth at the highest rate. A later retry is skipped
+/// ([`crate::ClusterState::apply_attempt`]).
+pub const OUTCOMES_MAX: usize = 32_768;
+/// The same below [`LARGE_CLUSTERS_SINCE`], where a later retry counts as a new proposal.
+pub const OUTCOMES_MAX_LEVEL_6: usize = 8192;
 
 /// Pools.
 pub const POOLS_MAX: usize = 1024;
-/// Volumes.
-pub const VOLUMES_MAX: usize = 4096;
+/// Volumes, snapshots included.
+pub const VOLUMES_MAX: usize = 32_768;
 /// Replicas that a new volume may have.
 pub const INITIAL_REPLICAS_MAX: usize = 3;
 /// Replicas of one volume: the initial maximum, plus one for a storage migration.

@@ -117,16 +117,49 @@ pub struct FailoverPlan {
     pub down: Vec<(VmId, String)>,
 }
 
+/// The suitability of a node for a VM. Lower is better, and earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRank {
+    missing_capabilities: usize,
+    /// Keys in a TPM are sealed to the firmware that the guest last booted with.
+    other_firmware: bool,
+    /// False for its secondary.
+    needs_copy: bool,
+    loses_protection: bool,
+    remote_volumes: usize,
+    rack_conflicts: usize,
+    full_percent: u64,
+    node: NodeId,
+}
+
+/// The resources that VMs take on a node.
+#[derive(Debug, Clone, Copy, Default)]
+struct Allocation {
+    mib: u64,
+    vcpus: u64,
+}
+
+impl Allocation {
+    fn add(&mut self, spec: &VmSpec) {
+        self.mib += needed_mib(spec);
+        self.vcpus += u64::from(spec.vcpus);
+    }
+
+    fn remove(&mut self, spec: &VmSpec) {
+        self.mib = self.mib.saturating_sub(needed_mib(spec));
+        self.vcpus = self.vcpus.saturating_sub(u64::from(spec.vcpus));
+    }
+}
+
 /// The locations of all VMs, and the free capacity of each node.
 #[derive(Debug, Clone)]
 pub struct VmScheduler<'a> {
     state: &'a ClusterState,
     /// Unresponsive nodes.
     unresponsive: BTreeSet<NodeId>,
-    allocated_mib: BTreeMap<NodeId, u64>,
-    /// Allocated vCPUs, by node.
-    allocated_vcpus: BTreeMap<NodeId, u64>,
-    locations: BTreeMap<VmId, NodeId>,
+    allocated: BTreeMap<NodeId, Allocation>,
+    /// The VMs that this scheduler has placed elsewhere than the state has them.
+    assigned: BTreeMap<VmId, NodeId>,
     /// The targets of active and queued migrations.
     destination: BTreeMap<VmId, NodeId>,
     /// Symmetric: a rule of either VM binds both.
@@ -138,29 +171,27 @@ impl<'a> VmScheduler<'a> {
     /// A scheduler for `state`, given the set of unresponsive nodes.
     #[must_use]
     pub fn new(state: &'a ClusterState, unresponsive: BTreeSet<NodeId>) -> Self {
-        let mut allocated_mib = BTreeMap::<NodeId, u64>::new();
-        let mut allocated_vcpus = BTreeMap::<NodeId, u64>::new();
-        let mut locations = BTreeMap::new();
+        let mut allocated = BTreeMap::<NodeId, Allocation>::new();
         let (mut apart, mut together) = (BTreeMap::new(), BTreeMap::new());
-        let waiting = state.operations.values().filter(|operation| operation.is_queued());
+        let waiting = state.queued_operations();
         let mut destination: BTreeMap<VmId, NodeId> = waiting.filter_map(|it| it.kind.vm_migration()).collect();
         for vm in state.vms.values() {
-            let location = vm.phase.owner().map_or(vm.home, |owner| owner.node);
-            locations.insert(vm.id, location);
-            let needs = needed_mib(&vm.spec);
+            let location = vm.location();
             destination.extend(vm.display_phase().migration().map(|(_, _, to)| (vm.id, to.node)));
             let target = destination.get(&vm.id).copied().filter(|to| *to != location);
             let secondary = vm.pair.as_ref().map(|pair| pair.secondary.node);
             let here = (vm.desired == DesiredVmState::Running || vm.phase.owner().is_some()).then_some(location);
             let successor = vm.pending_successor().map(|successor| successor.to.node);
-            for node in [here, target, secondary, successor].into_iter().flatten().collect::<BTreeSet<_>>() {
-                *allocated_mib.entry(node).or_default() += needs;
-                *allocated_vcpus.entry(node).or_default() += u64::from(vm.spec.vcpus);
+            let nodes = [here, target, secondary, successor];
+            for (at, node) in nodes.iter().enumerate() {
+                if let Some(node) = node.filter(|_| !nodes[..at].contains(node)) {
+                    allocated.entry(node).or_default().add(&vm.spec);
+                }
             }
             insert_symmetric(&mut apart, vm.id, &vm.placement.apart_from);
             insert_symmetric(&mut together, vm.id, &vm.placement.together_with);
         }
-        Self { state, unresponsive, allocated_mib, allocated_vcpus, locations, destination, apart, together }
+        Self { state, unresponsive, allocated, assigned: BTreeMap::new(), destination, apart, together }
     }
 
     /// The target of `vm`'s migration, if one is active or queued.
@@ -197,14 +228,14 @@ impl<'a> VmScheduler<'a> {
         if let Some(label) = labels.difference(&node.labels).next() {
             block(PlacementBlockerKind::Label, format!("{name} has no label {label}"));
         }
-        let here = |other: &&VmId| [self.locations.get(other), self.destination.get(other)].contains(&Some(&node.id));
+        let here = |other: &&VmId| [self.location(**other), self.destination(**other)].contains(&Some(node.id));
         let vm_name = |vm: &VmId| self.state.vms.get(vm).map_or_else(|| format!("{vm}"), |vm| vm.spec.name.clone());
         if let Some(other) = related_vms(&self.apart, guest.id, &guest.placement.apart_from).find(here) {
             let message = format!("it must run apart from VM {}, which is on {name}", vm_name(other));
             block(PlacementBlockerKind::Apart, message);
         }
         let elsewhere = |other: &&VmId| {
-            self.locations.get(other).is_some_and(|location| *location != node.id && !self.is_vacating(*location))
+            self.location(**other).is_some_and(|location| location != node.id && !self.is_vacating(location))
         };
         if let Some(other) = related_vms(&self.together, guest.id, &guest.placement.together_with).find(elsewhere) {
             let message = format!("it must run together with VM {}, which is not on {name}", vm_name(other));
@@ -218,10 +249,10 @@ impl<'a> VmScheduler<'a> {
         }
         // VMs that must share its node and have to migrate too need capacity there as well.
         let along = related_vms(&self.together, guest.id, &guest.placement.together_with);
-        let along = along.filter(|vm| self.locations.get(vm).is_some_and(|location| self.is_vacating(*location)));
+        let along = along.filter(|vm| self.location(**vm).is_some_and(|location| self.is_vacating(location)));
         let along: u64 = along.filter_map(|vm| self.state.vms.get(vm)).map(|vm| needed_mib(&vm.spec)).sum();
         let (needs, left) = (needed_mib(guest.spec) + along, self.free_mib(node));
-        let there = guest.id.is_some_and(|vm| self.locations.get(&vm) == Some(&node.id));
+        let there = guest.id.is_some_and(|vm| self.location(vm) == Some(node.id));
         if needs > left && !there && !self.swaps_roles(guest, node.id) {
             let message = format!("{name} has {left} MiB of unallocated memory, and the VM needs {needs}");
             block(PlacementBlockerKind::Memory, message);
@@ -234,39 +265,53 @@ impl<'a> VmScheduler<'a> {
         guest.id.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| self.state.swaps_roles(vm, node))
     }
 
-    /// The best node for `guest`: its secondary, then one where it stays protected, then the one with most of its volumes, then one in a suitable rack,
-    /// then the one with the most free memory and CPUs.
+    /// The best node for `guest`: its secondary, then one where it stays protected, then the one with most of its
+    /// volumes, then one in a suitable rack, then the one with the most free memory and CPUs.
     #[must_use]
     pub fn best_node(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<NodeId> {
-        self.ranked(guest, except).into_iter().next()
+        // No other host can beat one that has a volume and lacks nothing, so usually only those few are examined.
+        let volumes = guest.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
+        let local = volumes.flat_map(|it| it.set.iter().filter_map(|id| self.state.node_of_replica(it, *id)));
+        let secondary = guest.id.and_then(|vm| self.state.vms.get(&vm)?.pair.as_ref()).map(|pair| pair.secondary.node);
+        let likely: BTreeSet<NodeId> = local.chain(secondary).collect();
+        let likely = self.ranks(guest, except, likely.iter().filter_map(|node| self.state.nodes.get(node))).min();
+        let is_unbeatable = |it: &NodeRank| {
+            (it.missing_capabilities, it.other_firmware, it.loses_protection) == (0, false, false)
+                && it.remote_volumes < guest.spec.disks.len()
+        };
+        let best = likely.filter(is_unbeatable).or_else(|| self.ranks(guest, except, self.state.hosts()).min());
+        best.map(|rank| rank.node)
     }
 
     /// All suitable nodes for `guest`, the best first.
     #[must_use]
     pub fn ranked(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Vec<NodeId> {
-        let others = self.state.hosts().filter(|node| Some(node.id) != except);
-        // Keys in a TPM are sealed to the firmware that the guest last booted with.
-        let firmware = |node: &'a Node| node.facts.firmware(guest.spec.secure_boot);
-        let last = guest.spec.tpm().and(guest.id).and_then(|vm| self.state.nodes.get(self.locations.get(&vm)?));
-        let unseals = |node| last.is_none_or(|last| firmware(last) == firmware(node));
-        let mut fit: Vec<_> = others
-            .filter(|node| self.blockers(guest, node).is_empty())
-            .map(|node| {
-                let full = self.allocated_percent(node).max(self.cpu_percent(node));
-                let (swaps, remote) = (self.swaps_roles(guest, node.id), self.volumes_elsewhere(guest.spec, node.id));
-                let vm = guest.id.and_then(|vm| self.state.vms.get(&vm)).filter(|vm| vm.has_synced_secondary());
-                let order = (
-                    !swaps,
-                    vm.is_some_and(|vm| !self.state.stays_protected(vm, node.id)),
-                    remote,
-                    self.rack_conflicts(guest, node),
-                    full,
-                );
-                (missing_capabilities(guest.spec, node), !unseals(node), order, node.id)
-            })
-            .collect();
-        fit.sort_unstable();
-        fit.into_iter().map(|(.., node)| node).collect()
+        let mut ranks: Vec<NodeRank> = self.ranks(guest, except, self.state.hosts()).collect();
+        ranks.sort_unstable();
+        ranks.into_iter().map(|rank| rank.node).collect()
+    }
+
+    /// The ranks of the suitable ones among `nodes`.
+    fn ranks(
+        &self,
+        guest: VmToPlace<'_>,
+        except: Option<NodeId>,
+        nodes: impl Iterator<Item = &'a Node>,
+    ) -> impl Iterator<Item = NodeRank> {
+        let firmware = move |node: &'a Node| node.facts.firmware(guest.spec.secure_boot);
+        let last = guest.spec.tpm().and(guest.id).and_then(|vm| self.state.nodes.get(&self.location(vm)?));
+        let paired = guest.id.and_then(|vm| self.state.vms.get(&vm)).filter(|vm| vm.has_synced_secondary());
+        let is_candidate = move |node: &&Node| Some(node.id) != except && !self.unresponsive.contains(&node.id);
+        nodes.filter(is_candidate).filter(move |node| self.blockers(guest, node).is_empty()).map(move |node| NodeRank {
+            missing_capabilities: missing_capabilities(guest.spec, node),
+            other_firmware: last.is_some_and(|last| firmware(last) != firmware(node)),
+            needs_copy: !self.swaps_roles(guest, node.id),
+            loses_protection: paired.is_some_and(|vm| !self.state.stays_protected(vm, node.id)),
+            remote_volumes: self.volumes_elsewhere(guest.spec, node.id),
+            rack_conflicts: self.rack_conflicts(guest, node),
+            full_percent: self.allocated_percent(node).max(self.cpu_percent(node)),
+            node: node.id,
+        })
     }
 
     /// The nodes to which `vm` can live-migrate from `from`, the best first.
@@ -286,17 +331,13 @@ impl<'a> VmScheduler<'a> {
 
     /// Counts `vm` on `to` from here on.
     pub fn assign(&mut self, vm: &Vm, to: NodeId) {
-        let needs = needed_mib(&vm.spec);
-        if let Some(before) = self.locations.insert(vm.id, to)
-            && let Some(allocated) = self.allocated_mib.get_mut(&before)
+        if let Some(before) = self.location(vm.id)
             && (vm.desired == DesiredVmState::Running || vm.phase.owner().is_some())
         {
-            *allocated = allocated.saturating_sub(needs);
-            let vcpus = self.allocated_vcpus.entry(before).or_default();
-            *vcpus = vcpus.saturating_sub(u64::from(vm.spec.vcpus));
+            self.allocated.entry(before).or_default().remove(&vm.spec);
         }
-        *self.allocated_mib.entry(to).or_default() += needs;
-        *self.allocated_vcpus.entry(to).or_default() += u64::from(vm.spec.vcpus);
+        self.assigned.insert(vm.id, to);
+        self.allocated.entry(to).or_default().add(&vm.spec);
     }
 
     /// Where the protected VMs would go if `node` failed now, in the order of [`by_priority`].
@@ -310,9 +351,9 @@ impl<'a> VmScheduler<'a> {
         let mut simulated = self.clone();
         simulated.unresponsive.extend(nodes);
         let mut loss = FailoverPlan::default();
-        let host = |vm: &Vm| vm.phase.owner().map_or(vm.home, |owner| owner.node);
-        for vm in by_priority(self.state.vms.values().filter(|vm| nodes.contains(&host(vm)) && must_survive(vm))) {
-            let node = host(vm);
+        let there = nodes.iter().flat_map(|node| self.state.vms_involving(*node).filter(|vm| vm.location() == *node));
+        for vm in by_priority(there.filter(|vm| must_survive(vm))) {
+            let node = vm.location();
             let secondary = vm.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary.node);
             if secondary.is_some_and(|secondary| nodes.contains(&secondary)) {
                 loss.down.push((vm.id, "its secondary would be lost, too".into()));
@@ -323,7 +364,7 @@ impl<'a> VmScheduler<'a> {
                 if secondary.is_none() {
                     simulated.assign(vm, to);
                 } else {
-                    simulated.locations.insert(vm.id, to);
+                    simulated.assigned.insert(vm.id, to);
                 }
                 loss.moved.push(PlannedMigration { vm: vm.id, from: node, to });
             } else {
@@ -357,26 +398,30 @@ impl<'a> VmScheduler<'a> {
     /// The node on which `vm` runs or starts, after the assignments so far.
     #[must_use]
     pub fn location(&self, vm: VmId) -> Option<NodeId> {
-        self.locations.get(&vm).copied()
+        self.assigned.get(&vm).copied().or_else(|| self.state.vms.get(&vm).map(Vm::location))
+    }
+
+    fn allocation(&self, node: &Node) -> Allocation {
+        self.allocated.get(&node.id).copied().unwrap_or_default()
     }
 
     /// Unallocated memory of `node`, in MiB.
     #[must_use]
     pub fn free_mib(&self, node: &Node) -> u64 {
-        capacity_mib(node).saturating_sub(self.allocated_mib.get(&node.id).copied().unwrap_or_default())
+        capacity_mib(node).saturating_sub(self.allocation(node).mib)
     }
 
     /// The allocated share of a node's memory, in percent.
     #[must_use]
     pub fn allocated_percent(&self, node: &Node) -> u64 {
-        let allocated = self.allocated_mib.get(&node.id).copied().unwrap_or_default();
+        let allocated = self.allocation(node).mib;
         100 * allocated / capacity_mib(node).max(1)
     }
 
     /// The allocated share of a node's CPUs, in percent, for mostly idle guests. A host that does not report its CPUs
     /// counts as having enough.
     fn cpu_percent(&self, node: &Node) -> u64 {
-        let allocated = self.allocated_vcpus.get(&node.id).copied().unwrap_or_default();
+        let allocated = self.allocation(node).vcpus;
         (100 * allocated).checked_div(VCPUS_PER_CPU * u64::from(node.facts.processors)).unwrap_or_default()
     }
 

@@ -12,25 +12,28 @@
 
 use crate::{
     ClusterState,
+    apply::lookup::OperationTerm,
     id::{NodeId, ReplicaId, VolumeId},
-    operation::{OperationKind, Rebuild},
+    operation::{Operation, OperationKind, Rebuild},
     volume::{Replica, Volume},
 };
 
 impl ClusterState {
     /// All rebuilds in progress.
     pub fn rebuilds(&self) -> impl Iterator<Item = Rebuild> {
-        self.operations.values().filter(|operation| operation.ended.is_none()).filter_map(|operation| {
-            let OperationKind::Rebuild { volume, from, to, .. } = operation.kind else { return None };
-            let exists = |from: &ReplicaId| self.volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(from));
-            Some(Rebuild { op: operation.id, volume, from: from.filter(exists), to })
-        })
+        self.active_operations().filter_map(|operation| self.as_rebuild(operation))
+    }
+
+    fn as_rebuild(&self, operation: &Operation) -> Option<Rebuild> {
+        let OperationKind::Rebuild { volume, from, to, .. } = operation.kind else { return None };
+        let exists = |from: &ReplicaId| self.volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(from));
+        Some(Rebuild { op: operation.id, volume, from: from.filter(exists), to })
     }
 
     /// The rebuild in progress for a volume, if any.
     #[must_use]
     pub fn rebuild_of(&self, volume: VolumeId) -> Option<Rebuild> {
-        self.rebuilds().find(|rebuild| rebuild.volume == volume)
+        self.operations.find(OperationTerm::Rebuilds(volume)).find_map(|operation| self.as_rebuild(operation))
     }
 
     /// The number of replicas that a volume has. A replica and its replacement count as one.

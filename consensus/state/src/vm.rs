@@ -124,6 +124,9 @@ pub enum VmPlacementPriority {
 }
 
 impl VmPlacementPriority {
+    /// All priorities, the highest first.
+    pub const ALL: [Self; 3] = [Self::High, Self::Normal, Self::Low];
+
     /// True for the default.
     #[must_use]
     pub const fn is_normal(&self) -> bool {
@@ -741,6 +744,12 @@ pub struct PendingReboot {
 }
 
 impl Vm {
+    /// The node that runs it, or else its home.
+    #[must_use]
+    pub fn location(&self) -> NodeId {
+        self.phase.owner().map_or(self.home, |owner| owner.node)
+    }
+
     /// True if the migration `op` has switched over: the target owns the VM and has not reported yet that it runs.
     #[must_use]
     pub fn has_switched_over(&self, op: OpId) -> bool {

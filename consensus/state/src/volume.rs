@@ -367,11 +367,6 @@ impl ClusterState {
         })
     }
 
-    /// Volumes that `op` migrates, alone or with a VM.
-    pub fn migrating_volumes(&self, op: OpId) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(move |it| it.moving.is_some_and(|moving| moving.op == op))
-    }
-
     /// A pool as users write it: `NODE:POOL`.
     #[must_use]
     pub fn pool_location(&self, pool: PoolId) -> String {

@@ -62,7 +62,11 @@ fn config(socket: &Path, verb: NodeRunArgs) -> DaemonRunConfig {
         ioeventfd: verb.ioeventfd,
         direct_io: verb.direct_io,
         cgroup: verb.cgroup,
-        scrub: ScrubSettings { bytes_per_s: verb.scrub_rate, interval: verb.scrub_every },
+        scrub: ScrubSettings {
+            bytes_per_s: verb.scrub_rate,
+            pool_bytes_per_s: verb.scrub_pool_rate.unwrap_or(verb.scrub_rate.saturating_mul(4)),
+            interval: verb.scrub_every,
+        },
         stop_guests: verb.stop_guests,
         keep_guests: verb.keep_guests,
         reset_by: verb.reset_by,

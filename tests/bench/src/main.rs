@@ -25,6 +25,7 @@ mod outage_phases;
 mod probe_process;
 mod qemu_checkpoint_cost;
 mod restart_daemon;
+mod scale;
 mod self_healing;
 mod snapshot;
 mod spurious_failover;
@@ -78,6 +79,8 @@ enum BenchSubcommand {
     RestartDaemon(restart_daemon::DaemonRestartBenchOptions),
     /// Fails links and uplinks under a protected VM, and compares a rebuild with a storage migration.
     Healing(self_healing::HealingBenchOptions),
+    /// Measures a cluster of 100 hosts, of which 95 are played, with thousands of VMs; compares its changes with etcd.
+    Scale(scale::ScaleBenchOptions),
     /// Watches a lockstep VM on busy hosts without failures, and counts changes of its pair: there must be none.
     Steady(spurious_failover::SpuriousFailoverOptions),
 }
@@ -172,6 +175,10 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Healing(options) => {
             let rows = self_healing::run(&BenchTestbed::with_links(workspace, 2)?, &options)?;
             BenchReport::new(&rows, self_healing::table(&rows), self_healing::verdicts(&rows))
+        }
+        BenchSubcommand::Scale(options) => {
+            let rows = scale::run(workspace, &options)?;
+            BenchReport::new(&rows, scale::report::table(&rows), scale::report::verdicts(&rows))
         }
         BenchSubcommand::Steady(options) => {
             let result = spurious_failover::run(testbed()?, &options)?;

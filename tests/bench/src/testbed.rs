@@ -86,6 +86,12 @@ impl BenchWorkspace {
             TeardownWatchdog::spawn(SWEEP, &[programs.pollux.as_ref(), lab.as_str().as_ref(), path.as_ref()])?;
         Ok((Self { lab: lab.clone(), files: path, programs, runtime }, BenchWorkspaceCleanup { lab, files, sweeper }))
     }
+
+    /// Brings up the lab.
+    pub(crate) fn lab_up(&self, nodes: u8, links: u8) -> Result<Lab> {
+        let daemon = LabDaemonProgram::Pollux(self.programs.pollux.clone());
+        Ok(Lab::up(&LabConfig { name: self.lab.clone(), nodes, links, daemon, dir: None })?)
+    }
 }
 
 impl BenchWorkspaceCleanup {
@@ -124,9 +130,8 @@ impl BenchTestbed {
     }
 
     pub(crate) fn with_links(workspace: &BenchWorkspace, links: u8) -> Result<Self> {
-        let BenchWorkspace { lab, files, programs, runtime } = workspace.clone();
-        let daemon = LabDaemonProgram::Pollux(programs.pollux.clone());
-        let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, links, daemon, dir: None })?;
+        let BenchWorkspace { files, programs, runtime, .. } = workspace.clone();
+        let lab = workspace.lab_up(NODES, links)?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
         Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true, links })

@@ -47,7 +47,7 @@ pollux: api cli daemon state-dir web wire
 const KNOWN_CYCLES: &str = "
 state: apply command feature_level refusal validation volume
 state: hotplug_ports vm
-raft: consensus election_state ha_lease_grants leader_tracking linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose store
+raft: consensus election_state ha_lease_grants leader_tracking linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose
 link: dial dial_errors endpoint hello join_server listener stream_dispatch
 link: congestion_close_bypass quic_config
 vm: core role

@@ -6,12 +6,12 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::{EntryPayload, ServerState};
-use pollux_state::{AppliedState, LogEntryPosition, feature_level::LEVEL, id::NodeId};
+use pollux_state::{AppliedState, feature_level::LEVEL, id::NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     consensus::Consensus,
-    openraft_types::{Entry, Leadership, StorageError},
+    openraft_types::{Entry, Leadership, StorageError, position},
     rpc_messages::{Committed, CommittedReply},
 };
 
@@ -68,9 +68,10 @@ fn apply(consensus: &Consensus, applied: u64, entries: &[Entry]) -> bool {
             return false;
         }
         view.applied = log_id.index;
-        if let EntryPayload::Normal(proposal) = payload {
-            let position = LogEntryPosition { index: log_id.index, term: log_id.leader_id.term };
-            Arc::make_mut(&mut view.state).apply_with(&consensus.shared().config.rules, position, proposal);
+        if let EntryPayload::Normal(data) = payload
+            && data.apply(Arc::make_mut(&mut view.state), &consensus.shared().config.rules, position(*log_id)).is_err()
+        {
+            return false;
         }
     }
     let is_known = view.state.level <= LEVEL;

@@ -1,7 +1,7 @@
 //! The log and the vote, behind openraft's interface.
 //!
 //! `append` returns when its entries are on disk. openraft 0.9 waits for that before it does anything else, so
-//! returning earlier would gain nothing, and entries are readable when it returns without a second copy of them.
+//! returning earlier would gain nothing.
 //!
 //! A read blocks while a commit waits for the disk, so reads do not run on the runtime's own threads
 //! ([`RaftStoreWriter::read`]).
@@ -19,37 +19,37 @@ use openraft::{
 use parking_lot::Mutex;
 
 use super::{
+    activity::StoreActivity,
     any,
     database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, codec_failed},
     decode, encode,
+    tail_cache::TailCache,
     writer::RaftStoreWriter,
 };
-use crate::{
-    openraft_types::{Entry, LogId, StorageError, TypeConfig, Vote},
-    propose::ProposalAppendTracker,
-};
+use crate::openraft_types::{Entry, LogId, StorageError, TypeConfig, Vote};
 
 /// Maximum size of the entries in one message to a follower, in bytes; a single entry is sent whatever its size.
-const REPLICATION_BYTES_MAX: usize = 256 << 10;
+pub(crate) const REPLICATION_BYTES_MAX: usize = 256 << 10;
 
 /// Access to the log. Cheap to clone; the clones are the readers of the replication tasks.
 #[derive(Clone)]
 pub(crate) struct RaftLogStore {
     disk: Arc<RaftLogDatabase>,
     writer: RaftStoreWriter,
-    in_flight: Arc<ProposalAppendTracker>,
+    activity: Arc<StoreActivity>,
     /// The last entry, purged ones included. Kept in memory because the disk may not answer.
     last: Arc<Mutex<Option<LogId>>>,
+    tail: Arc<Mutex<TailCache>>,
 }
 
 impl RaftLogStore {
     pub(super) fn load(
         disk: Arc<RaftLogDatabase>,
         writer: RaftStoreWriter,
-        in_flight: Arc<ProposalAppendTracker>,
+        activity: Arc<StoreActivity>,
     ) -> Result<Self, RaftStoreError> {
         let last = Arc::new(Mutex::new(last(&disk)?));
-        Ok(Self { disk, writer, in_flight, last })
+        Ok(Self { disk, writer, activity, last, tail: Arc::default() })
     }
 
     /// The id of the last entry, purged ones included.
@@ -69,6 +69,10 @@ impl RaftLogStore {
     async fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let decode_failed = |error| codec_failed("decoding log entries", error);
         let range: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
+        let cached = self.tail.lock().read(range, bytes_max);
+        if let Some(entries) = cached {
+            return Ok(entries);
+        }
         let rows = self.writer.read(&self.disk, move |disk| disk.entries(range, bytes_max)).await;
         let entries = rows.and_then(|rows| rows.iter().map(|row| decode(row).map_err(decode_failed)).collect());
         entries.map_err(|error| StorageIOError::read_logs(any(error)).into())
@@ -140,20 +144,25 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut rows, mut last) = (Vec::new(), self.last());
+        let (mut rows, mut written, mut last) = (Vec::new(), Vec::new(), self.last());
         for entry in entries {
             last = Some(entry.log_id);
-            self.in_flight.appended(&entry);
+            self.activity.record_append(&entry);
             let bytes = encode(&entry).map_err(|error| StorageIOError::write_logs(any(error)))?;
+            let size = bytes.len();
             rows.push((entry.log_id.index, bytes));
+            written.push((entry, size));
         }
         self.writer.append(rows, callback).await.map_err(|error| StorageIOError::write_logs(any(error)))?;
         self.set_last(last);
+        let mut tail = self.tail.lock();
+        written.into_iter().for_each(|(entry, size)| tail.push(entry, size));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let failed = |error| StorageIOError::write_logs(any(error));
+        self.tail.lock().clear();
         self.writer.commit(RaftStoreChange::Truncate(log_id.index)).await.map_err(failed)?;
         self.set_last(self.writer.read(&self.disk, last).await.map_err(failed)?);
         Ok(())
@@ -161,6 +170,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let bytes = encode(&log_id).map_err(|error| StorageIOError::write_logs(any(error)))?;
+        self.tail.lock().purge(log_id.index);
         let change = RaftStoreChange::Purge(log_id.index, bytes);
         self.writer.commit(change).await.map_err(|error| StorageIOError::write_logs(any(error)))?;
         self.set_last(self.last().max(Some(log_id)));

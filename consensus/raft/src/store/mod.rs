@@ -10,6 +10,7 @@
 //! The state itself is only in memory. A restart loads the snapshot and applies the log up to the committed position;
 //! the leader reports later commits.
 
+pub(crate) mod activity;
 pub(crate) mod database;
 pub(crate) mod fault_injection;
 mod format8;
@@ -18,6 +19,7 @@ mod rewrite_after_failure;
 pub(crate) mod simulated_disk;
 pub(crate) mod space_reserve;
 pub(crate) mod state_machine;
+mod tail_cache;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writer;
@@ -30,16 +32,14 @@ use pollux_wire::cbor_record;
 use tokio::sync::watch;
 
 use self::{
+    activity::StoreActivity,
     database::{RaftLogDatabase, RaftStoreError, RaftStoreLocation},
     format8::VersionedStoreValue,
     log::RaftLogStore,
     state_machine::ClusterStateMachine,
     writer::RaftStoreWriter,
 };
-use crate::{
-    encoding::{RaftCodecError, STORED},
-    propose::ProposalAppendTracker,
-};
+use crate::encoding::{RaftCodecError, STORED};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
@@ -68,7 +68,7 @@ pub(crate) async fn open(
     store: &RaftStoreLocation,
     mode: RaftStoreOpenMode,
     rules: ApplySafetyChecks,
-    in_flight: Arc<ProposalAppendTracker>,
+    activity: Arc<StoreActivity>,
     view: Arc<watch::Sender<AppliedState>>,
 ) -> Result<OpenedRaftStore, RaftStoreError> {
     let disk = match store {
@@ -83,8 +83,8 @@ pub(crate) async fn open(
     };
     let disk = Arc::new(disk?);
     let writer = RaftStoreWriter::start(store, &disk)?;
-    let log = RaftLogStore::load(Arc::clone(&disk), writer.clone(), in_flight)?;
-    let machine = ClusterStateMachine::load(Arc::clone(&disk), writer.clone(), rules, view)?;
+    let log = RaftLogStore::load(Arc::clone(&disk), writer.clone(), Arc::clone(&activity))?;
+    let machine = ClusterStateMachine::load(Arc::clone(&disk), writer.clone(), rules, activity, view)?;
     Ok(OpenedRaftStore { log, machine, writer, disk })
 }
 

@@ -13,14 +13,13 @@ use std::{
     sync::Arc,
 };
 
-use pollux_wire::limits;
 use redb::{BackendError, StorageBackend, backends::FileBackend};
 use rustix::fs::{FallocateFlags, fallocate, statfs, statvfs};
 
 use super::database::RaftStoreError;
 
-/// Maximum size of the reserve, in bytes: that of the largest possible snapshot.
-const RESERVE_BYTES_MAX: u64 = limits::STATE_BYTES_MAX as u64;
+/// Maximum size of the reserve, in bytes: several snapshots of a cluster at its limits, with names of ordinary length.
+const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// The reserve takes at most one part in this many of the file system.
 const RESERVE_DIVISOR: u64 = 8;
 /// `TMPFS_MAGIC` of `linux/magic.h`: on tmpfs a reserve would take memory.

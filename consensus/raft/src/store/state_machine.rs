@@ -1,17 +1,16 @@
 //! The state machine: applies entries and publishes a [`AppliedState`].
 //!
-//! It belongs to openraft's state machine task. Readers hold the state by `Arc`, so applying a batch of entries copies
-//! it once and publishes the copy; nobody sees a batch half applied.
+//! It belongs to openraft's state machine task. Readers hold the state by `Arc`, so applying entries copies the
+//! parts that change and publishes the result; nobody sees an entry half applied.
 
 use std::{io::Cursor, sync::Arc};
 
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
-use pollux_state::{
-    AppliedEntry, AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, feature_level::LEVEL,
-};
+use pollux_state::{AppliedState, ApplySafetyChecks, ClusterState, feature_level::LEVEL};
 use tokio::sync::watch;
 
 use super::{
+    activity::StoreActivity,
     any,
     database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, StoredRaftSnapshot, codec_failed},
     decode, encode,
@@ -19,7 +18,8 @@ use super::{
 };
 use crate::{
     encoding::RaftCodecError,
-    openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+    entry_data::EntryOutcomes,
+    openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, position},
 };
 
 /// The state machine.
@@ -30,6 +30,7 @@ pub(crate) struct ClusterStateMachine {
     state: Arc<ClusterState>,
     applied: Option<LogId>,
     membership: StoredMembership,
+    activity: Arc<StoreActivity>,
     view: Arc<watch::Sender<AppliedState>>,
 }
 
@@ -39,11 +40,13 @@ impl ClusterStateMachine {
         disk: Arc<RaftLogDatabase>,
         writer: RaftStoreWriter,
         rules: ApplySafetyChecks,
+        activity: Arc<StoreActivity>,
         view: Arc<watch::Sender<AppliedState>>,
     ) -> Result<Self, RaftStoreError> {
         let broken = |error| codec_failed("decoding the snapshot", error);
         let membership = StoredMembership::default();
-        let mut machine = Self { disk, writer, rules, state: Arc::default(), applied: None, membership, view };
+        let mut machine =
+            Self { disk, writer, rules, state: Arc::default(), applied: None, membership, activity, view };
         if let Some(StoredRaftSnapshot { meta, data }) = machine.disk.snapshot()? {
             let meta: SnapshotMeta = decode(&meta).map_err(broken)?;
             let state: ClusterState = decode(&data).map_err(broken)?;
@@ -54,6 +57,7 @@ impl ClusterStateMachine {
     }
 
     fn replace(&mut self, meta: &SnapshotMeta, state: ClusterState) {
+        self.activity.record_snapshot();
         self.state = Arc::new(state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -82,10 +86,6 @@ fn check_level(state: &ClusterState) -> Result<(), RaftCodecError> {
     Err(RaftCodecError::Level { found: state.level, known: LEVEL })
 }
 
-fn position(id: LogId) -> LogEntryPosition {
-    LogEntryPosition { index: id.index, term: id.leader_id.term }
-}
-
 fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index)
 }
@@ -97,31 +97,38 @@ impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Option<AppliedEntry>>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryOutcomes>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut outcomes = Vec::new();
+        let mut outcomes: Vec<EntryOutcomes> = Vec::new();
         for Entry { log_id, payload } in entries {
             self.applied = Some(log_id);
             outcomes.push(match payload {
-                EntryPayload::Blank => None,
-                EntryPayload::Normal(proposal) => {
-                    Some(Arc::make_mut(&mut self.state).apply_with(&self.rules, position(log_id), &proposal))
+                EntryPayload::Blank => Vec::new(),
+                EntryPayload::Normal(data) => {
+                    let applied = data.apply(Arc::make_mut(&mut self.state), &self.rules, position(log_id));
+                    applied.map_err(|why| StorageIOError::apply(log_id, any(why)))?
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(log_id), membership);
-                    None
+                    Vec::new()
                 }
             });
+            if outcomes.last().is_some_and(|outcomes| outcomes.len() > 1) {
+                // A node that catches up applies thousands of batches at once.
+                tokio::task::yield_now().await;
+            }
         }
+        self.activity.record_applied(outcomes.iter().map(Vec::len).sum());
         check_level(&self.state).map_err(|why| StorageIOError::apply(self.applied.unwrap_or_default(), any(why)))?;
         self.publish();
         Ok(outcomes)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        self.activity.record_snapshot();
         StateSnapshotBuilder {
             writer: self.writer.clone(),
             state: Arc::clone(&self.state),
@@ -141,7 +148,10 @@ impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
     ) -> Result<(), StorageError> {
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), any(error));
         let data = snapshot.into_inner();
-        let state: ClusterState = decode(&data).map_err(failed)?;
+        let decoded = self.writer.offload(move || (decode::<ClusterState>(&data), data)).await;
+        let (state, data) =
+            decoded.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
+        let state = state.map_err(failed)?;
         check_level(&state).map_err(failed)?;
         let encoded = encode(meta).map_err(failed)?;
         self.writer
@@ -175,7 +185,10 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
         let snapshot_id = self.applied.map_or_else(|| "empty".to_owned(), |id| id.to_string());
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone(), snapshot_id };
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), any(error));
-        let data = encode(&*self.state).map_err(failed)?;
+        let state = Arc::clone(&self.state);
+        let data = self.writer.offload(move || encode(&*state)).await;
+        let data = data.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
+        let data = data.map_err(failed)?;
         let encoded = encode(&meta).map_err(failed)?;
         self.writer
             .commit(RaftStoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data: data.clone() })

@@ -115,12 +115,18 @@ impl RaftStoreWriter {
         disk: &Arc<RaftLogDatabase>,
         read: impl FnOnce(&RaftLogDatabase) -> Result<T, RaftStoreError> + Send + 'static,
     ) -> Result<T, RaftStoreError> {
+        let disk = Arc::clone(disk);
+        self.offload(move || read(&disk)).await?
+    }
+
+    /// Runs slow work on another thread, except in a simulation.
+    pub(crate) async fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RaftStoreError> {
         match self {
-            Self::Inline { disk, .. } => read(disk),
-            Self::Threaded { .. } => {
-                let disk = Arc::clone(disk);
-                tokio::task::spawn_blocking(move || read(&disk)).await.unwrap_or(Err(RaftStoreError::Closed))
-            }
+            Self::Inline { .. } => Ok(work()),
+            Self::Threaded { .. } => tokio::task::spawn_blocking(work).await.map_err(|_| RaftStoreError::Closed),
         }
     }
 

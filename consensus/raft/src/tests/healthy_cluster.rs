@@ -8,7 +8,7 @@ use pollux_state::{
 };
 
 use super::{membership::run_a_vm, *};
-use crate::rpc_messages::ProposeReply;
+use crate::{entry_data::Attempt, rpc_messages::ProposeReply};
 
 #[tokio::test(start_paused = true)]
 async fn joined_nodes_replicate_and_can_propose() {
@@ -79,7 +79,12 @@ async fn forged_proposer_is_rejected() {
     let cluster = InMemoryRaftCluster::with_nodes(2).await;
 
     let own = cluster.node(2).propose(token(42, NodeId(1)), SOON).await;
-    let request = crate::rpc_messages::ProposeRequest { proposal: token(43, NodeId(1)), wait_ms: 1000, lost: None };
+    let request = crate::rpc_messages::ProposeRequest {
+        proposal: token(43, NodeId(1)),
+        wait_ms: 1000,
+        lost: None,
+        absent_until: None,
+    };
     let body = crate::encoding::encode(&request).unwrap();
     let forged = cluster.node(1).handle_rpc(NodeId(2), pollux_wire::rpc_method_numbers::PROPOSE, &body).await;
 
@@ -99,7 +104,7 @@ async fn without_sender_check_forged_proposal_stops_a_vm() {
     let checked = cluster.node(1).propose(forged.clone(), SOON).await;
     assert!(matches!(checked, Err(crate::ProposeError::Refused { .. })), "{checked:?}");
 
-    let appended = cluster.node(1).append_as_leader(forged, None, SOON).await;
+    let appended = cluster.node(1).append_as_leader(Attempt { proposal: forged, absent_until: 0 }, None, SOON).await;
 
     assert!(matches!(appended, ProposeReply::Applied(_)), "{appended:?}");
     wait_for_view(&cluster.node(1), |view| matches!(view.state.vms[&vm].phase, VmOwnershipPhase::Stopped { .. })).await;

@@ -3,7 +3,6 @@
 use pollux_state::{
     VmCommand,
     failover_history::MeasuredHaRestartDelays,
-    feature_level::LEVEL,
     id::Generation,
     limits::LEASE_MS,
     vm::{LockstepPolicy, Protection, VmOwnershipPhase},
@@ -16,11 +15,7 @@ const LEASE: Duration = Duration::from_millis(LEASE_MS);
 /// Three nodes of this version; the third runs a VM under a lease, at generation 1.
 async fn cluster() -> (InMemoryRaftCluster, pollux_state::id::VmId) {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
-    for node in 1..=3 {
-        let after = Incarnation(u64::from(node != 1));
-        let facts = HostCapabilities::default().with_level(LEVEL);
-        cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
-    }
+    cluster.upgrade().await;
     // Claimed in the new incarnation.
     let vm = run_a_vm(&mut cluster, 3).await;
     (cluster, vm)

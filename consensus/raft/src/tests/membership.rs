@@ -157,8 +157,12 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
         Command::StartIncarnation { after: Incarnation(1), address: address(3), facts: HostCapabilities::default() };
     let refused = cluster.try_propose(3, 900, start.clone()).await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{refused:?}");
-    let forged =
-        crate::rpc_messages::ProposeRequest { proposal: proposal(901, NodeId(3), start), wait_ms: 1_000, lost: None };
+    let forged = crate::rpc_messages::ProposeRequest {
+        absent_until: None,
+        proposal: proposal(901, NodeId(3), start),
+        wait_ms: 1_000,
+        lost: None,
+    };
     let body = crate::encoding::encode(&forged).unwrap();
     for node in [1, 2, 4] {
         let _ = cluster.node(node).handle_rpc(NodeId(3), pollux_wire::rpc_method_numbers::PROPOSE, &body).await;

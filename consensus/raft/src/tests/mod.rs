@@ -1,6 +1,7 @@
 //! Complete consensus layers on an in-memory network with tokio's paused clock: hours pass in milliseconds, and a stuck
 //! test fails at its deadline.
 
+mod bursts;
 mod failed_logs;
 mod fake_network;
 mod faults;
@@ -64,13 +65,18 @@ struct InMemoryRaftCluster {
     network: Arc<FakeRaftNetwork>,
     disks: Vec<Arc<SimulatedLogDisk>>,
     retention: RaftLogRetention,
+    rules: pollux_state::ApplySafetyChecks,
     proposals: u64,
 }
 
 impl InMemoryRaftCluster {
     /// Bootstraps a single node.
     async fn bootstrap(retention: RaftLogRetention) -> Self {
-        let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
+        Self::bootstrap_with(retention, pollux_state::ApplySafetyChecks::default()).await
+    }
+
+    async fn bootstrap_with(retention: RaftLogRetention, rules: pollux_state::ApplySafetyChecks) -> Self {
+        let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, rules, proposals: 1_000_000 };
         cluster.disks.push(Arc::default());
         let first = cluster.start(1).await;
         let applied = first.bootstrap(bootstrap(1), SOON).await.unwrap();
@@ -88,6 +94,15 @@ impl InMemoryRaftCluster {
         cluster
     }
 
+    /// Restarts the first three nodes with this version, which raises the level if there are no others.
+    async fn upgrade(&mut self) {
+        for node in 1..=3 {
+            let after = Incarnation(u64::from(node != 1));
+            let facts = HostCapabilities::default().with_level(pollux_state::feature_level::LEVEL);
+            self.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
+        }
+    }
+
     fn disk(&self, node: u64) -> &SimulatedLogDisk {
         &self.disks[usize::try_from(node).unwrap() - 1]
     }
@@ -95,7 +110,12 @@ impl InMemoryRaftCluster {
     fn config(&self, node: u64) -> ConsensusConfig {
         let disk = &self.disks[usize::try_from(node).unwrap() - 1];
         let store = RaftStoreLocation::Memory(Arc::clone(disk));
-        ConsensusConfig { retention: self.retention, seed: Some(node), ..ConsensusConfig::new(NodeId(node), store) }
+        ConsensusConfig {
+            retention: self.retention,
+            rules: self.rules.clone(),
+            seed: Some(node),
+            ..ConsensusConfig::new(NodeId(node), store)
+        }
     }
 
     async fn start(&self, node: u64) -> Consensus {

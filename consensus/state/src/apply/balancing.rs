@@ -14,7 +14,7 @@ impl ClusterState {
     /// The balancing operation in progress, if any.
     #[must_use]
     pub fn balancing(&self) -> Option<&Operation> {
-        self.operations.values().find(|it| it.kind == OperationKind::Balance && it.ended.is_none())
+        self.active_operations().find(|it| it.kind == OperationKind::Balance)
     }
 }
 

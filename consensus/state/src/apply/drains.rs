@@ -24,7 +24,7 @@ impl ClusterState {
     /// is drained when there are none.
     pub fn vms_blocking_drain(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let drain = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
-        self.vms.values().filter(move |vm| {
+        self.vms_involving(node).filter(move |vm| {
             // The migration may still fail and bring it back.
             let moves =
                 vm.display_phase().migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
@@ -38,8 +38,7 @@ impl ClusterState {
     pub fn volumes_blocking_drain(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
         let takes_replicas =
             self.nodes.get(&node).and_then(|node| node.drain.as_ref()).is_some_and(|it| it.spec.replicas);
-        let volumes = takes_replicas.then(|| self.volumes.values()).into_iter().flatten();
-        volumes.filter(move |volume| volume.replicas.keys().any(|id| self.node_of_replica(volume, *id) == Some(node)))
+        takes_replicas.then(|| self.volumes_on(node)).into_iter().flatten()
     }
 
     /// The pair of `vm` that its owner should end so that a new one can form: a user wants the secondary elsewhere, or
@@ -111,18 +110,19 @@ impl LogEntryApplier<'_> {
 
     /// Cancels queued migrations to the node, and marks its secondaries for replacement elsewhere.
     fn cordon(&mut self, node: NodeId) {
-        let bound = |operation: &&Operation| {
-            operation.is_queued() && matches!(operation.kind, OperationKind::Migrate { to, .. } if to == node)
-        };
-        let bound: Vec<OpId> = self.state.operations.values().filter(bound).map(|operation| operation.id).collect();
+        let bound = |operation: &&Operation| operation.kind.vm_migration().is_some_and(|(_, to)| to == node);
+        let bound: Vec<OpId> = self.state.queued_operations().filter(bound).map(|operation| operation.id).collect();
         for op in bound {
             self.mark_cancelled(op);
             self.end_operation(op, OperationResult::Cancelled);
         }
         let by_successors = self.state.level >= SUCCESSORS_SINCE;
-        for vm in self.state.vms.values_mut().filter(|vm| !(by_successors && vm.has_synced_secondary())) {
-            let there = vm.pair.as_ref().filter(|pair| pair.secondary.node == node);
-            vm.unwanted_pair = there.map(|pair| pair.op).or(vm.unwanted_pair);
+        let unwanted = self.state.vms_involving(node).filter_map(|vm| {
+            let pair = vm.pair.as_ref().filter(|pair| pair.secondary.node == node && !(by_successors && pair.protects));
+            Some((vm.id, pair?.op))
+        });
+        for (id, pair) in unwanted.collect::<Vec<_>>() {
+            self.state.vms.get_mut(&id).into_iter().for_each(|vm| vm.unwanted_pair = Some(pair));
         }
     }
 
@@ -162,16 +162,16 @@ impl LogEntryApplier<'_> {
     pub(super) fn end_drains(&mut self) {
         let running = |operation: &Operation| {
             let OperationKind::Drain { node, .. } = operation.kind else { return None };
-            operation.ended.is_none().then_some((operation.id, node))
+            Some((operation.id, node))
         };
-        let running: Vec<(OpId, NodeId)> = self.state.operations.values().filter_map(running).collect();
+        let running: Vec<(OpId, NodeId)> = self.state.active_operations().filter_map(running).collect();
         for (op, node) in running {
             if self.state.vms_blocking_drain(node).next().is_some()
                 || self.state.volumes_blocking_drain(node).next().is_some()
             {
                 continue;
             }
-            let stay = names(self.state.vms.values().filter(|vm| vm.is_on(node)));
+            let stay = names(self.state.vms_involving(node).filter(|vm| vm.is_on(node)));
             let but = if stay.is_empty() { String::new() } else { format!(" except for {stay}") };
             let text = format!("{} is empty{but}", self.node_name(node));
             self.end_operation(op, OperationResult::Emptied);

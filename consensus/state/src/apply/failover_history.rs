@@ -5,7 +5,7 @@
 //!                            '-------> (anything else)   the guest exited, a user stopped it, its new owner was lost: discarded
 //! ```
 
-use alloc::{format, vec::Vec};
+use alloc::{collections::BTreeSet, format};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
@@ -89,26 +89,31 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// Updates the time that each VM has spent unprotected.
-    pub(super) fn update_exposure(&mut self) {
-        if self.state.level >= EXPOSURE_SINCE {
-            let state = &*self.state;
-            let judge = |vm: &Vm| {
-                if state.level >= STORAGE_EXPOSURE_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() }
-            };
-            let at_risk: Vec<bool> = state.vms.values().map(judge).collect();
-            for (vm, at_risk) in self.state.vms.values_mut().zip(at_risk) {
+    /// Updates the time that these VMs have spent unprotected.
+    pub(super) fn update_exposure(&mut self, vms: &BTreeSet<VmId>) {
+        let state = &mut *self.state;
+        if state.level < EXPOSURE_SINCE {
+            return;
+        }
+        for id in vms {
+            let Some(vm) = state.vms.get(id) else { continue };
+            let at_risk =
+                if state.level >= STORAGE_EXPOSURE_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() };
+            // A VM that is borrowed for a change counts as changed, and would be examined for ever.
+            if at_risk != vm.exposure.since.is_some()
+                && let Some(vm) = state.vms.get_mut(id)
+            {
                 vm.exposure.update(at_risk, self.proposal.at);
             }
         }
     }
 
-    /// Discards outages whose failover can no longer complete.
-    pub(super) fn prune_outages(&mut self) {
-        let outages = &self.state.failovers.outages;
-        let over = outages.iter().filter(|(id, outage)| !self.state.is_outage_open(**id, outage)).map(|(id, _)| *id);
-        for id in over.collect::<Vec<_>>() {
-            self.state.failovers.outages.remove(&id);
+    /// Discards the outages of these VMs whose failover can no longer complete.
+    pub(super) fn prune_outages(&mut self, vms: &BTreeSet<VmId>) {
+        for id in vms {
+            if self.state.failovers.outages.get(id).is_some_and(|outage| !self.state.is_outage_open(*id, outage)) {
+                self.state.failovers.outages.remove(id);
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Assigns and expires VM generation IDs.
 
+use alloc::vec::Vec;
+
 use crate::{
     ClusterState,
     id::{OpId, VolumeId},
@@ -25,9 +27,13 @@ impl ClusterState {
     /// The content of `volume` went back in time, so its VM gets a new generation ID at its next start.
     pub(super) fn expire_generation_ids(&mut self, volume: VolumeId) {
         // A VM that runs does not have the volume, and must keep the ID that its guest knows.
-        for vm in self.vms.values_mut().filter(|vm| vm.phase.owner().is_none()) {
+        let expires = |vm: &&Vm| {
             let is_attached = vm.spec.disks.iter().any(|disk| disk.volume == volume);
-            vm.generation_id.take_if(|id| is_attached || id.boot_volume == Some(volume));
+            vm.phase.owner().is_none()
+                && vm.generation_id.is_some_and(|id| is_attached || id.boot_volume == Some(volume))
+        };
+        for id in self.vms.values().filter(expires).map(|vm| vm.id).collect::<Vec<_>>() {
+            self.vms.get_mut(&id).into_iter().for_each(|vm| vm.generation_id = None);
         }
     }
 }

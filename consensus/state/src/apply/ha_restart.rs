@@ -101,7 +101,7 @@ impl LogEntryApplier<'_> {
         if vm.has_synced_secondary() {
             return Err(Refusal::wrong_phase(vm, "its secondary has a complete copy and will take over"));
         }
-        let lost = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        let lost = vm.location();
         let target = self.host(to)?;
         if to == lost || target.incarnation == Incarnation::default() {
             let why = format!("{} is the failed node or has never started, and cannot restart it", target.name);

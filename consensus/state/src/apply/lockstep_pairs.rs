@@ -22,7 +22,7 @@
 //!                        '------> GiveBack ---> Continue by the previous owner, + 1   it never ran there
 //! ```
 
-use alloc::{format, string::String, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
@@ -322,14 +322,14 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Owned(generation))
     }
 
-    /// Ends the pairs whose secondary no longer has every volume in sync: it could not run the VM.
-    pub(super) fn end_pairs_without_disks(&mut self) {
+    /// Ends those pairs of `vms` whose secondary no longer has every volume in sync: it could not run the VM.
+    pub(super) fn end_pairs_without_disks(&mut self, vms: &BTreeSet<VmId>) {
         let lacking = |vm: &Vm| {
             let pair = vm.pair.as_ref().filter(|_| !vm.spec.disks.is_empty())?;
             let volume = self.state.unsynced_volume_on(&vm.spec, pair.secondary.node)?;
             Some((vm.id, pair.clone(), vm.spec.name.clone(), volume.name.clone()))
         };
-        let lacking: Vec<_> = self.state.vms.values().filter_map(lacking).collect();
+        let lacking: Vec<_> = vms.iter().filter_map(|id| lacking(self.state.vms.get(id)?)).collect();
         for (id, pair, name, volume) in lacking {
             let what = if pair.protects { "continues without protection" } else { "could not be protected" };
             let node = pair.secondary.node;
@@ -351,9 +351,11 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
         let now = vm.set_pair(pair);
-        for operation in self.state.operations.values_mut().filter(|operation| operation.is_queued()) {
-            if let OperationKind::Migrate { vm, generation, .. } = &mut operation.kind
-                && (*vm, *generation) == (id, before)
+        let queued = self.state.queued_operations().filter(|it| it.kind.vm_migration().is_some_and(|(vm, _)| vm == id));
+        for op in queued.map(|operation| operation.id).collect::<Vec<_>>() {
+            if let Some(OperationKind::Migrate { generation, .. }) =
+                self.state.operations.get_mut(&op).map(|it| &mut it.kind)
+                && *generation == before
             {
                 *generation = now;
             }

@@ -21,6 +21,7 @@ use alloc::{
 use super::{EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
+    apply::lookup::VmTerm,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::MIGRATIONS_PER_NODE_MAX,
     operation::{Operation, OperationKind, OperationResult},
@@ -99,7 +100,7 @@ impl ClusterState {
 
     /// Queued migrations, in the order in which they were accepted.
     fn queued_migrations(&self) -> Vec<QueuedMigration> {
-        let waits = self.operations.values().filter(|operation| operation.is_queued());
+        let waits = self.queued_operations();
         let mut queued: Vec<QueuedMigration> = waits
             .filter_map(|operation| {
                 let OperationKind::Migrate { vm, from, to, generation, cold, .. } = operation.kind else { return None };
@@ -112,12 +113,7 @@ impl ClusterState {
 
     /// The number of migrations currently copying from or to `node`.
     fn migrations_at(&self, node: NodeId) -> usize {
-        let copies = |vm: &&Vm| match vm.display_phase() {
-            Moving { from, to, .. } => from.node == node || to.node == node,
-            // The copying is over.
-            Arriving { .. } | Stopped { .. } | Running { .. } => false,
-        };
-        self.vms.values().filter(copies).count()
+        self.vms.find(VmTerm::Migrating(node)).count()
     }
 
     /// True if all volumes that migrate with `op` are complete on its target.

@@ -13,6 +13,7 @@ use alloc::{
 
 use super::{EventSubject, LogEntryApplier};
 use crate::{
+    apply::lookup::VolumeTerm,
     command::Refusal,
     id::{NodeId, OpId, ReplicaId, VmId, VolumeId},
     limits::DISKS_MAX,
@@ -69,7 +70,8 @@ impl LogEntryApplier<'_> {
         }
         // A volume may be migrating under a separate operation.
         let own = |moving: &StorageMigration| moving.op == op || !self.rules.scoped_rollback;
-        let moves = self.state.volumes.values().filter_map(|it| Some((it.id, it.moving.filter(own)?)));
+        let moves =
+            self.state.volumes.find(VolumeTerm::Migrating).filter_map(|it| Some((it.id, it.moving.filter(own)?)));
         for (id, moving) in moves.collect::<Vec<_>>() {
             self.revert_volume(id, moving);
         }
@@ -99,7 +101,7 @@ impl LogEntryApplier<'_> {
 
     /// Keeps all replicas of the volumes that migrate with this VM, because a host may be permanently lost.
     pub(super) fn keep_vm_replicas(&mut self, vm: VmId) {
-        let with_vm = self.state.volumes.values().filter(|it| it.user == Some(vm));
+        let with_vm = self.state.volumes.find(VolumeTerm::Migrating).filter(|it| it.user == Some(vm));
         let moves: Vec<(VolumeId, StorageMigration)> = with_vm.filter_map(|it| Some((it.id, it.moving?))).collect();
         for (id, moving) in moves.into_iter().filter(|(_, moving)| self.is_vm_migration(moving.op)).collect::<Vec<_>>()
         {

@@ -13,7 +13,7 @@ use crate::{
     command::{ApplyOutcome, JoinTokenRefusal, Refusal},
     feature_level::{HEALING_SINCE, TOKEN_CLOCKS_SINCE},
     id::{ClusterId, Incarnation, NodeId},
-    limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
+    limits::{BRIDGE_MAX, BRIDGES_MAX, ClusterLimits, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX},
     node::{HostCapabilities, JoinTokenRecord, Node},
     settings::{REBUILD_AFTER_MS_DEFAULT, RebuildPolicy},
     text_sanitizing::clip,
@@ -52,8 +52,9 @@ impl LogEntryApplier<'_> {
         if self.state.tokens.contains_key(&secret_hash) {
             return Err(Refusal::Token(JoinTokenRefusal::InUse));
         }
-        if self.state.tokens.values().filter(|token| token.expires > now).count() >= TOKENS_MAX {
-            return Err(Refusal::full("join tokens", TOKENS_MAX));
+        let limit = ClusterLimits::at(self.state.level).tokens;
+        if self.state.tokens.values().filter(|token| token.expires > now).count() >= limit {
+            return Err(Refusal::full("join tokens", limit));
         }
         self.state.tokens.retain(|_, token| token.expires > now);
         let by = (self.state.level >= TOKEN_CLOCKS_SINCE).then_some(self.proposal.by);

@@ -17,6 +17,7 @@ use alloc::{format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
+    apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
     feature_level::SUCCESSORS_SINCE,
     id::{Generation, NodeId, OpId, Owner, VmId},
@@ -243,10 +244,10 @@ impl LogEntryApplier<'_> {
             let successor = vm.pending_successor()?;
             Some((vm.id, successor, self.state.succession_blocker(vm, successor)?))
         };
-        for (id, successor, why) in self.state.vms.values().filter_map(blocked).collect::<Vec<_>>() {
+        for (id, successor, why) in self.state.vms.find(VmTerm::HasSuccessor).filter_map(blocked).collect::<Vec<_>>() {
             self.end_succession(id, successor, &why);
         }
-        let begun = self.state.operations.values().filter(|it| it.begun.is_some() && it.ended.is_none());
+        let begun = self.state.active_operations().filter(|it| it.begun.is_some());
         for (op, id, why) in begun.filter_map(|operation| self.orphaned_migration(operation)).collect::<Vec<_>>() {
             self.fail_migration(id, op, &why);
         }

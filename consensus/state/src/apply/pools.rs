@@ -20,8 +20,13 @@ impl LogEntryApplier<'_> {
         check_name("pool", name)?;
         check_path("path", path, POOL_PATH_MAX)?;
         self.host(node)?;
-        let mut here = self.state.pools.values().filter(|pool| pool.node == node);
-        if let Some(same) = here.find(|pool| pool.name == name || pool.path == path) {
+        let same = self
+            .state
+            .pools
+            .values()
+            .filter(|pool| pool.node == node)
+            .find(|pool| pool.name == name || pool.path == path);
+        if let Some(same) = same {
             let location = self.state.pool_location(same.id);
             if same.name == name {
                 return Err(Refusal::NameTaken(location));
@@ -49,8 +54,13 @@ impl LogEntryApplier<'_> {
         if pool.node == by {
             return Err(Refusal::invalid("pool", format!("{was} belongs to this node already")));
         }
-        let mut here = self.state.pools.values().filter(|pool| pool.node == by);
-        if let Some(same) = here.find(|pool| pool.name == name || pool.path == path) {
+        let same = self
+            .state
+            .pools
+            .values()
+            .filter(|pool| pool.node == by)
+            .find(|pool| pool.name == name || pool.path == path);
+        if let Some(same) = same {
             let why = format!("it conflicts with {}; remove that pool first", self.state.pool_location(same.id));
             return Err(Refusal::invalid("pool", why));
         }
@@ -112,8 +122,12 @@ impl LogEntryApplier<'_> {
         let mut migrations = alloc::vec::Vec::new();
         let affected = self.state.volumes.values().filter(|it| it.replicas.keys().any(|id| it.is_in(*id, &pools)));
         let wanted: alloc::vec::Vec<_> = affected.map(|it| (it.id, self.state.wanted_replicas(it))).collect();
-        for volume in self.state.volumes.values_mut() {
-            if volume.holder.is_some_and(|hold| hold.owner.node == node) {
+        let is_held = |it: &crate::volume::Volume| it.holder.is_some_and(|hold| hold.owner.node == node);
+        let held = self.state.volumes.values().filter(|it| is_held(it)).map(|it| it.id);
+        let concerned: BTreeSet<_> = held.chain(wanted.iter().map(|(id, _)| *id)).collect();
+        for id in concerned {
+            let Some(volume) = self.state.volumes.get_mut(&id) else { continue };
+            if is_held(volume) {
                 volume.bump_generation();
             }
             let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_in(*id, &pools)).collect();

@@ -52,13 +52,15 @@ impl ClusterState {
         if !recovery.keys.contains_key(&recovery.founder) {
             return Err(Refusal::NoSuchNode(format!("{}", recovery.founder)));
         }
-        for node in state.nodes.values_mut() {
+        for id in self.nodes.keys() {
+            let Some(node) = state.nodes.get_mut(id) else { continue };
             node.authority = node.id == recovery.founder;
             // Somebody has to hold the new CA's key, and only members may.
             node.witness &= !node.authority;
         }
         let cluster = state.cluster.replace(recovery.cluster).unwrap_or(recovery.cluster);
-        for volume in state.volumes.values_mut() {
+        for id in self.volumes.keys() {
+            let Some(volume) = state.volumes.get_mut(id) else { continue };
             volume.generation = Generation(volume.generation.0.saturating_add(RECOVERY_ID_GAP));
             volume.version = volume.version.saturating_add(RECOVERY_ID_GAP);
         }

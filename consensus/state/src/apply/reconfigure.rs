@@ -4,13 +4,14 @@ use alloc::{boxed::Box, format, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
+    apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
     feature_level::LOCKSTEP_TPM_SINCE,
-    id::{Generation, Incarnation, MacAddr, VmId, VolumeId},
+    id::{Generation, Incarnation, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
     vm::{
-        AttachedDisk, CasGuardedVmSettings, DesiredVmState, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
+        AttachedDisk, CasGuardedVmSettings, DesiredVmState, LockstepPolicy, PendingReboot, Protection, VmSpec,
         VmSpecChange,
     },
 };
@@ -108,15 +109,14 @@ impl LogEntryApplier<'_> {
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> ApplyResult {
         let old = self.volume(id)?.name.clone();
         check_name("name", name)?;
-        if self.state.volumes.values().any(|volume| volume.name == name && volume.id != id) {
+        if self.state.volume_named(name).is_some_and(|volume| volume.id != id) {
             return Err(Refusal::NameTaken(name.into()));
         }
         check_writable(self.volume(id)?)?;
         self.volume_mut(id)?.name = name.into();
-        for volume in self.state.volumes.values_mut() {
-            if let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| snapshot.of == id) {
-                volume.name = format!("{name}@{}", snapshot.label);
-            }
+        let snapshots = self.state.snapshots_of(id).filter_map(|it| Some((it.id, it.snapshot.as_ref()?.label.clone())));
+        for (snapshot, label) in snapshots.collect::<Vec<_>>() {
+            self.volume_mut(snapshot)?.name = format!("{name}@{label}");
         }
         self.event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
         Ok(ApplyOutcome::Done)
@@ -124,15 +124,11 @@ impl LogEntryApplier<'_> {
 
     /// Checks that no VM but `itself` has, or will have, the same name or MAC addresses.
     pub(super) fn check_unique(&self, spec: &VmSpec, itself: Option<VmId>) -> Result<(), Refusal> {
-        let others = || self.state.vms.values().filter(|vm| Some(vm.id) != itself);
-        if others().any(|vm| vm.spec.name == spec.name) {
+        let other = |term| self.state.vms.find(term).find(|vm| Some(vm.id) != itself);
+        if other(VmTerm::Name(spec.name.clone())).is_some() {
             return Err(Refusal::NameTaken(spec.name.clone()));
         }
-        let has = |vm: &Vm, mac: MacAddr| {
-            let nics = vm.spec.nics.iter().chain(vm.next.iter().flat_map(|next| &next.nics));
-            nics.map(|nic| nic.mac).any(|its| its == mac)
-        };
-        let taken = spec.nics.iter().find_map(|nic| Some((nic.mac, others().find(|vm| has(vm, nic.mac))?)));
+        let taken = spec.nics.iter().find_map(|nic| Some((nic.mac, other(VmTerm::Mac(nic.mac))?)));
         let Some((mac, vm)) = taken else { return Ok(()) };
         Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
     }

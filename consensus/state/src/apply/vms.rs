@@ -6,7 +6,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, OpId, VmId},
-    limits::VMS_MAX,
+    limits::ClusterLimits,
     operation::{OperationKind, OperationResult},
     vm::{AffinityRules, DesiredVmState, LockstepPolicy, Protection, Vm, VmOwnershipPhase, VmSpec, VmStopCause},
 };
@@ -21,8 +21,9 @@ impl LogEntryApplier<'_> {
         for disk in &spec.disks {
             self.check_attachable(self.volume(disk.volume)?)?;
         }
-        if self.state.vms.len() >= VMS_MAX {
-            return Err(Refusal::full("VMs", VMS_MAX));
+        let max = ClusterLimits::at(self.state.level).vms;
+        if self.state.vms.len() >= max {
+            return Err(Refusal::full("VMs", max));
         }
         let (id, now) = (self.state.last_vm.next(), self.proposal.at);
         let vm = Vm {

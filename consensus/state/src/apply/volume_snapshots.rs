@@ -16,9 +16,10 @@ use alloc::{
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
+    apply::lookup::VolumeTerm,
     command::{ApplyOutcome, Refusal, VolumeRollback},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    limits::{REPLICAS_MAX, VOLUMES_MAX},
+    limits::{ClusterLimits, REPLICAS_MAX},
     validation::check_name,
     volume::{Replica, Volume, VolumeSnapshot},
 };
@@ -164,7 +165,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_no_pending_copies(&self, volume: &Volume) -> Result<(), Refusal> {
         let waits =
             |replica: &Replica| !replica.made && replica.copies.is_some_and(|of| volume.replicas.contains_key(&of));
-        match self.state.volumes.values().find(|other| other.replicas.values().any(waits)) {
+        match self.state.volumes.find(VolumeTerm::AwaitsClone).find(|other| other.replicas.values().any(waits)) {
             Some(other) if is_unfinished(other) => {
                 let reason = format!(
                     "snapshot {} is being taken of it, or was never finished; try again in a moment, or delete that snapshot: `{}`",
@@ -187,8 +188,9 @@ impl LogEntryApplier<'_> {
         size: u64,
         snapshot: Option<VolumeSnapshot>,
     ) -> Result<VolumeId, Refusal> {
-        if self.state.volumes.len() >= VOLUMES_MAX {
-            return Err(Refusal::full("volumes, snapshots included", VOLUMES_MAX));
+        let max = ClusterLimits::at(self.state.level).volumes;
+        if self.state.volumes.len() >= max {
+            return Err(Refusal::full("volumes, snapshots included", max));
         }
         let replicas = self.allocate_copies(of);
         Ok(self.new_volume(name, size, replicas, snapshot))

@@ -14,7 +14,7 @@ use crate::{
     command::{ApplyOutcome, Refusal},
     feature_level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    limits::{INITIAL_REPLICAS_MAX, VOLUMES_MAX},
+    limits::{ClusterLimits, INITIAL_REPLICAS_MAX},
     text_sanitizing::size as sized,
     validation::{check_name, check_size},
     vm::VmOwnershipPhase,
@@ -41,8 +41,9 @@ impl LogEntryApplier<'_> {
                 return Err(Refusal::invalid("pools", reason));
             }
         }
-        if self.state.volumes.len() >= VOLUMES_MAX {
-            return Err(Refusal::full("volumes", VOLUMES_MAX));
+        let max = ClusterLimits::at(self.state.level).volumes;
+        if self.state.volumes.len() >= max {
+            return Err(Refusal::full("volumes", max));
         }
         let replicas = pools.iter().map(|pool| (self.next_replica_id(), Replica::pending(*pool))).collect();
         let id = self.new_volume(name, size, replicas, None);
@@ -52,7 +53,7 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn check_volume_name_free(&self, name: &str) -> Result<(), Refusal> {
-        let taken = self.state.volumes.values().any(|volume| volume.name == name);
+        let taken = self.state.volume_named(name).is_some();
         if taken { Err(Refusal::NameTaken(name.to_string())) } else { Ok(()) }
     }
 
@@ -101,8 +102,7 @@ impl LogEntryApplier<'_> {
         self.check_unattached(volume)?;
         self.check_idle(volume)?;
         self.check_no_pending_copies(volume)?;
-        let snapshot =
-            self.state.volumes.values().find(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == id));
+        let snapshot = self.state.snapshots_of(id).next();
         if let Some(snapshot) = snapshot {
             let (name, command) = (&snapshot.name, delete_command(snapshot));
             let reason = format!("it has snapshots, such as {name}; delete them first, this one with `{command}`");

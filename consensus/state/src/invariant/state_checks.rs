@@ -68,7 +68,7 @@ impl ClusterState {
             let nothing = self.pools.is_empty() && self.volumes.is_empty();
             return require(nobody && nothing, "a cluster is empty before bootstrap", || "it is not".to_string());
         }
-        let last = self.nodes.last_key_value().map(|(id, _)| *id);
+        let last = self.nodes.keys().next_back().copied();
         let minted = last.is_some_and(|last| last <= self.last_node);
         require(minted, "a cluster has a node, and no ID above the last issued", || self.last_node.to_string())?;
         let started = self.nodes.values().filter(|node| node.incarnation != Incarnation::default());
@@ -76,12 +76,12 @@ impl ClusterState {
             let understands = node.facts.level() >= self.level;
             require(understands, "every started node supports the cluster's level", || node.name.clone())?;
         }
-        for (id, removed) in &self.removed {
+        for (id, removed) in self.removed.iter() {
             require(self.is_removed(*id), "a removed node is not a member", || removed.name.clone())?;
             let again = self.nodes.values().any(|node| node.key == removed.key);
             require(!again, "the key of a removed node is never reused", || removed.name.clone())?;
         }
-        for (id, node) in &self.nodes {
+        for (id, node) in self.nodes.iter() {
             require(*id == node.id && id.0 > 0, "a node is keyed by its ID", || node.id.to_string())?;
         }
         for token in self.tokens.values() {
@@ -201,7 +201,7 @@ impl ClusterState {
     }
 
     fn check_operations(&self) -> CheckResult {
-        for (id, operation) in &self.operations {
+        for (id, operation) in self.operations.iter() {
             require(*id == operation.id, "an operation is keyed by its ID", || operation.id.to_string())?;
             if operation.ended.is_none() {
                 let migrates = |vm: &&Vm| vm.display_phase().migration().is_some_and(|(op, ..)| op == *id);

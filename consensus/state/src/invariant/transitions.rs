@@ -85,6 +85,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         settings,
         notifications,
         jobs,
+        last_follow_ups: _,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
@@ -101,7 +102,7 @@ fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateT
     require(before.cluster.is_none() || before.cluster == after.cluster, "a cluster keeps its identity", || {
         format!("{:?} became {:?}", before.cluster, after.cluster)
     })?;
-    for (id, old) in &before.nodes {
+    for (id, old) in before.nodes.iter() {
         let Some(new) = after.nodes.get(id) else {
             check_removed(after, old, proposal)?;
             continue;
@@ -144,7 +145,7 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Check
 fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
     let ClusterStateTransition { before, after, proposal } = transition;
     require(after.last_vm >= before.last_vm, "the last VM ID never decreases", || after.last_vm.to_string())?;
-    for (id, old) in &before.vms {
+    for (id, old) in before.vms.iter() {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
@@ -471,7 +472,7 @@ fn check_failovers(ClusterStateTransition { before, after, proposal }: ClusterSt
 
 fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
     let ClusterStateTransition { before, after, proposal } = transition;
-    for (id, old) in &before.operations {
+    for (id, old) in before.operations.iter() {
         match after.operations.get(id) {
             Some(new) => {
                 let same = (&expected_kind(old, new, transition), old.index, old.started)

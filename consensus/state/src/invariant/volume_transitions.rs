@@ -20,7 +20,7 @@ pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult
     let minted = (before.last_volume, before.last_replica) <= (after.last_volume, after.last_replica)
         && before.last_replica <= after.last_replica;
     require(minted, "the last volume and replica IDs never decrease", || after.last_volume.to_string())?;
-    for (id, old) in &before.volumes {
+    for (id, old) in before.volumes.iter() {
         if let Some(new) = after.volumes.get(id) {
             transition.check_volume(old, new)?;
         } else {
@@ -45,7 +45,7 @@ impl ClusterStateTransition<'_> {
         let Self { before, after, proposal } = self;
         let rule = "the last pool ID never decreases";
         require(after.last_pool >= before.last_pool, rule, || after.last_pool.to_string())?;
-        for (id, old) in &before.pools {
+        for (id, old) in before.pools.iter() {
             match after.pools.get(id) {
                 Some(new) => {
                     let same = (old.id, &old.name, old.since) == (new.id, &new.name, new.since);

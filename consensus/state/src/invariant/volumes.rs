@@ -19,7 +19,7 @@ impl ClusterState {
     pub(super) fn check_disks(&self) -> CheckResult {
         self.check_pools()?;
         let (mut names, mut replicas) = (BTreeSet::new(), BTreeSet::new());
-        for (id, volume) in &self.volumes {
+        for (id, volume) in self.volumes.iter() {
             let minted = *id == volume.id && id.0 > 0 && *id <= self.last_volume;
             require(minted, "a volume is keyed by its ID, which is not above the last issued", || volume.name.clone())?;
             require(names.insert(&volume.name), "names of volumes are unique", || volume.name.clone())?;
@@ -42,7 +42,7 @@ impl ClusterState {
 
     fn check_pools(&self) -> CheckResult {
         let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
-        for (id, pool) in &self.pools {
+        for (id, pool) in self.pools.iter() {
             let location = || self.pool_location(*id);
             let minted = *id == pool.id && id.0 > 0 && *id <= self.last_pool;
             require(minted, "a pool is keyed by its ID, which is not above the last issued", location)?;

@@ -58,7 +58,8 @@ impl VmScheduler<'_> {
                 volume.replicas.keys().filter_map(|id| state.node_of_replica(volume, *id)).collect();
             volume.snapshot.is_none() && nodes.len() > 1 && nodes.is_subset(rack)
         };
-        let volumes: Vec<VolumeId> = state.volumes.values().filter(is_confined).map(|volume| volume.id).collect();
+        let local = rack.iter().flat_map(|node| state.volumes_on(*node));
+        let volumes = Vec::from_iter(local.filter(is_confined).map(|volume| volume.id).collect::<BTreeSet<_>>());
         let vms = self.plan_failover_of(rack).down;
         let risks = [
             quorum.then_some(RackRisk::Quorum),
@@ -79,7 +80,7 @@ impl VmScheduler<'_> {
         let state = self.state;
         let in_rack = |other: &NodeId| state.nodes.get(other).is_some_and(|other| other.shares_rack_with(node));
         let apart = related_vms(&self.apart, guest.id, &guest.placement.apart_from);
-        let vms = apart.filter_map(|vm| self.destination.get(vm).or(self.locations.get(vm))).filter(|at| in_rack(at));
+        let vms = apart.filter_map(|vm| self.destination(*vm).or(self.location(*vm))).filter(in_rack);
         let source = guest.id.and_then(|vm| self.location(vm));
         let volumes = guest.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).filter(|volume| {
             let nodes = || volume.replicas.keys().filter_map(|id| state.node_of_replica(volume, *id));

@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::limits::{
-    BRIDGES_MAX, EVENTS_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NODES_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TEXT_MAX,
-    TOKENS_MAX, VMS_MAX,
+    BRIDGES_MAX, ClusterLimits, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NODES_MAX, OPERATIONS_MAX, TEXT_MAX, VMS_MAX,
 };
 
 #[test]
@@ -32,31 +31,56 @@ fn refused_proposal_stays_refused_on_retry() {
     assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), ApplyOutcome::Accepted(_)), "a new one is");
 }
 
+/// Applies other proposals at `index` until all earlier outcomes are forgotten.
+fn forget_outcomes(cluster: &mut ClusterStateFixture, index: u64) {
+    let limit = ClusterLimits::at(cluster.state.level).outcomes;
+    for _ in 0..limit {
+        // Applied directly: checking the invariants at each step would be too slow.
+        let other = cluster.proposal(N2, Command::Cancel { op: op_id(0) });
+        cluster.state.apply(index, &other);
+    }
+    assert_eq!(cluster.state.outcomes.len(), limit);
+}
+
 #[test]
 fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     let mut cluster = ClusterStateFixture::with_web();
     let proposal = cluster.proposal(N1, claim(0, FIRST_RUN));
     cluster.apply(&proposal);
-    let first = cluster.state.outcome_order.front().copied().expect("the first of all");
-    for number in 0..OUTCOMES_MAX {
-        // Applied directly: checking the invariants at each step would be too slow.
-        let id = op_id(1_000_000 + number as u64);
-        let chatter = crate::Proposal {
-            user: None,
-            trigger: None,
-            id,
-            by: N2,
-            at: NOON,
-            command: set_desired(DesiredVmState::Running),
-        };
-        cluster.state.apply(1, &chatter);
-    }
-    assert_eq!(cluster.state.outcomes.len(), OUTCOMES_MAX);
-    assert!(!cluster.state.outcomes.contains_key(&first));
+    forget_outcomes(&mut cluster, 1);
+    assert!(!cluster.state.outcomes.contains_key(&proposal.id));
     cluster.state.check().expect("sound");
 
     let again = cluster.apply(&proposal).outcome;
     assert!(matches!(again, ApplyOutcome::Refused(Refusal::Generation { .. })), "{again:?}");
+}
+
+/// A user stops `web`, and another starts it. The first proposal is retried after its outcome was forgotten. Returns
+/// the desired state.
+fn late_retry(rules: &ApplySafetyChecks) -> DesiredVmState {
+    let mut cluster = upgraded(ClusterStateFixture::with_web());
+    let stop = cluster.proposal(N1, set_desired(STOP));
+    let index = cluster.apply(&stop).index;
+    cluster.accept(N2, set_desired(DesiredVmState::Running));
+    forget_outcomes(&mut cluster, index + 2);
+
+    let fresh = cluster.proposal(N1, Command::Cancel { op: op_id(0) });
+    assert!(
+        cluster.state.apply_attempt(rules, (index + 3).into(), &fresh, index + 2).is_some(),
+        "new ones are applied"
+    );
+    cluster.state.apply_attempt(rules, (index + 3).into(), &stop, index - 1);
+    cluster.web().desired
+}
+
+#[test]
+fn retry_after_the_outcome_is_forgotten_is_skipped() {
+    assert_eq!(late_retry(&ApplySafetyChecks::default()), DesiredVmState::Running);
+}
+
+#[test]
+fn without_late_retry_check_a_retry_takes_effect_twice() {
+    assert_eq!(late_retry(&ApplySafetyChecks::without_late_retry_check()), STOP);
 }
 
 #[test]
@@ -65,7 +89,7 @@ fn migration_is_deduplicated_after_its_outcome_is_evicted() {
     let proposal = cluster.proposal(N3, begin_migration(1, N2));
     cluster.apply(&proposal);
     cluster.state.outcomes.remove(&proposal.id);
-    cluster.state.outcome_order.retain(|id| *id != proposal.id);
+    cluster.state.outcome_order = cluster.state.outcome_order.iter().copied().filter(|id| *id != proposal.id).collect();
     let operations = cluster.state.operations.clone();
 
     assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::Accepted(proposal.id));
@@ -75,13 +99,14 @@ fn migration_is_deduplicated_after_its_outcome_is_evicted() {
 #[test]
 fn event_numbers_continue_after_eviction() {
     let mut cluster = ClusterStateFixture::with_web();
-    for number in 0..EVENTS_MAX + 10 {
+    let limit = ClusterLimits::at(cluster.state.level).events;
+    for number in 0..limit + 10 {
         let force = number % 2 == 0;
         cluster.accept(N1, set_desired(DesiredVmState::Stopped { force }));
     }
-    assert_eq!(cluster.state.events.len(), EVENTS_MAX);
-    let (oldest, newest) = (&cluster.state.events[0], cluster.state.events.back().expect("many"));
-    assert_eq!(newest.number - oldest.number + 1, EVENTS_MAX as u64);
+    assert_eq!(cluster.state.events.len(), limit);
+    let (oldest, newest) = (cluster.state.events.front().expect("many"), cluster.state.events.back().expect("many"));
+    assert_eq!(newest.number - oldest.number + 1, limit as u64);
     assert_eq!(newest.number, cluster.state.last_event);
 }
 
@@ -89,11 +114,12 @@ fn event_numbers_continue_after_eviction() {
 fn only_expired_tokens_are_evicted() {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.now = NOON + 2_000;
-    let nodes = 10..10 + TOKENS_MAX as u64;
+    let limit = ClusterLimits::at(cluster.state.level).tokens;
+    let nodes = 10..10 + limit as u64;
     for node in nodes.clone() {
         cluster.accept(N1, token(NodeId(node), NOON + 9_000));
     }
-    assert_eq!(cluster.state.tokens.len(), TOKENS_MAX, "those of n2 and n3 expired");
+    assert_eq!(cluster.state.tokens.len(), limit, "those of n2 and n3 expired");
     let late = NodeId(nodes.end);
     assert!(matches!(cluster.refuse(N1, token(late, NOON + 20_000)), Refusal::Full { .. }));
     cluster.now = NOON + 9_000;
@@ -115,17 +141,18 @@ fn node_limit_is_enforced() {
 }
 
 #[test]
-#[ignore = "slow: deploy/test --all"]
-fn vm_limit_is_enforced() {
+fn vm_limit_rises_with_the_level() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    for number in 0..VMS_MAX {
-        // Without a NIC, whose address would be compared with those of all other VMs.
-        let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
-        let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
-        let applied = cluster.state.apply(1, &proposal);
-        assert!(matches!(applied.outcome, ApplyOutcome::Created(_)), "{:?}", applied.outcome);
+    for limit in [4096, VMS_MAX] {
+        for number in cluster.state.vms.len()..limit {
+            let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
+            let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
+            let applied = cluster.state.apply(1, &proposal);
+            assert!(matches!(applied.outcome, ApplyOutcome::Created(_)), "{:?}", applied.outcome);
+        }
+        cluster.refuse_with(N1, create("late", N1, DesiredVmState::Running), &format!("limit of {limit} VMs"));
+        cluster = upgraded(cluster);
     }
-    assert!(matches!(cluster.refuse(N1, create("late", N1, DesiredVmState::Running)), Refusal::Full { .. }));
     cluster.state.check().expect("sound");
 }
 

@@ -634,8 +634,11 @@ pub(super) fn end_fault(fault: OpId) -> ChaosCommand {
 
 /// Upgrades all nodes to the current level.
 pub(super) fn upgraded(mut cluster: ClusterStateFixture) -> ClusterStateFixture {
-    for node in cluster.state.nodes.values_mut() {
-        node.facts = node.facts.clone().with_level(LEVEL);
+    for (id, node) in cluster.state.nodes.clone().iter() {
+        cluster
+            .state
+            .nodes
+            .insert(*id, crate::node::Node { facts: node.facts.clone().with_level(LEVEL), ..node.clone() });
     }
     cluster.state.level = LEVEL;
     cluster

@@ -390,7 +390,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         lost_uplinks,
         ..state.nodes[&N1].clone()
     };
-    state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
+    state.nodes = (0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())).collect();
     let trunk: Vec<_> = (0..TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
     let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk };
@@ -441,7 +441,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]
         .into_iter()
         .for_each(|(at_risk, at)| vm.exposure.update(at_risk, at));
-    state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())));
+    state.vms = (0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())).collect();
     let silence = MeasuredHaRestartDelays { noticed_ms: u32::MAX, decided_ms: u32::MAX };
     let outage = PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
     let (vm, from, to) = ("v".repeat(NAME_MAX), NodeId(u64::MAX), NodeId(u64::MAX));
@@ -482,7 +482,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let notice = Some(crate::event::Notice::ProblemCleared(key(0)));
     let event =
         ClusterEvent { user, notice, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op, text: text(), volume };
-    state.events = vec![event; EVENTS_MAX].into();
+    state.events = core::iter::repeat_n(event, EVENTS_MAX).collect();
     let node_name = "n".repeat(NAME_MAX);
     let token = JoinTokenRecord { node_name, expires: NOON, used: Some(([1; 32], N1)), by: Some(N1), witness: true };
     let removed = RemovedNode { name: "n".repeat(NAME_MAX), key: [9; 32], at: NOON, index: 1 };
@@ -563,6 +563,10 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     state.chaos = ChaosState { permission: Some(permission), fault: Some(fault) };
 
+    let job =
+        crate::job::NodeJob { owner: secondary, title: text(), request: "r".repeat(JOB_REQUEST_MAX), attempts: 1 };
+    state.jobs = (0..JOBS_MAX as u64).map(|number| (op_id(number), job.clone())).collect();
+
     let bytes = cbor_record::encode(&state, EncodedSizeLimit::State).expect("it fits");
     assert!(bytes.len() < STATE_BYTES_MAX, "{} bytes", bytes.len());
     let decoded = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State);
@@ -570,6 +574,6 @@ fn largest_possible_state_fits_in_a_snapshot() {
 
     // Negative control: twice the VMs would not fit.
     let vm = state.vms[&VmId(0)].clone();
-    state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(VMS_MAX as u64 + id), vm.clone())));
+    (0..VMS_MAX as u64).for_each(|id| state.vms.insert(VmId(VMS_MAX as u64 + id), vm.clone()));
     assert!(cbor_record::encode(&state, EncodedSizeLimit::State).is_err());
 }

@@ -127,11 +127,8 @@ fn possibly_last_replica_is_never_removed() {
 
 #[test]
 fn ha_restart_during_migration_keeps_both_replicas() {
-    let (mut cluster, op) = migrating();
-    cluster.state.level = LEVEL;
-    for node in cluster.state.nodes.values_mut() {
-        node.facts = HostCapabilities::default().with_level(LEVEL);
-    }
+    let (cluster, op) = migrating();
+    let mut cluster = upgraded(cluster);
     cluster.accept(N3, protect(Protection::Restart));
     cluster.accept(N1, leased(1, FIRST_RUN));
     cluster.accept(N2, super::ha_restart::restart(1, N2));

@@ -38,7 +38,7 @@ fn only_empty_pool_is_removed_and_id_is_not_reused() {
 
 #[test]
 fn pool_and_volume_limits_are_enforced() {
-    let mut cluster = ClusterStateFixture::with_data();
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     let fill = |cluster: &mut ClusterStateFixture, what: &dyn Fn(usize) -> Command| {
         let mut number = 0;
         loop {

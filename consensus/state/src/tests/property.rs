@@ -148,6 +148,8 @@ impl StateMachineProptestDriver {
         self.past.push(proposal.clone());
         let before = self.state.clone();
         let applied = self.state.apply_with(&self.rules, index, &proposal);
+        // The twin examines every VM after each entry, as older versions do, and as a node does after a restart.
+        self.twin.last_follow_ups = Default::default();
         let twins = self.twin.apply_with(&self.rules, index, &proposal);
         if (&twins, &self.twin) != (&applied, &self.state) {
             return Err("two copies of one log differ".to_string());
@@ -159,6 +161,13 @@ impl StateMachineProptestDriver {
             let first = *self.owners.entry((vm.id, vm.generation)).or_insert(owner);
             if first != owner {
                 return Err(format!("{} has two owners at {}: {first} and {owner}", vm.spec.name, vm.generation));
+            }
+        }
+        let scheduler = crate::placement::VmScheduler::new(&self.state, BTreeSet::new());
+        for vm in self.state.vms.values() {
+            let (guest, except) = (vm.into(), Some(vm.home));
+            if scheduler.best_node(guest, except) != scheduler.ranked(guest, except).first().copied() {
+                return Err(format!("the best node for {} is not the first of all", vm.spec.name));
             }
         }
         for volume in self.state.volumes.values() {
@@ -461,7 +470,7 @@ impl StateMachineProptestDriver {
         let op = vm.pair.as_ref().map_or_else(|| self.some_operation(action), |pair| pair.op);
         let secondary = vm.pair.as_ref().map_or(node, |pair| pair.secondary.node);
         let protects = vm.pair.as_ref().is_some_and(|pair| pair.protects);
-        let owner = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        let owner = vm.location();
         let reason = || "no answer".to_string();
         if action.kind == FAULTS_START - 1 {
             // Each is occasionally refused, for an invalid time, label or node.

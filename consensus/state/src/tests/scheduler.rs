@@ -14,7 +14,7 @@ use crate::{
 fn hosts(sizes: &[u64]) -> ClusterState {
     let mut state = ClusterStateFixture::three_nodes().state;
     let one = state.nodes[&N1].clone();
-    state.nodes.clear();
+    state.nodes.retain(|_, _| false);
     for (at, gib) in sizes.iter().enumerate() {
         let id = NodeId(at as u64 + 1);
         let facts = HostCapabilities { memory_mib: gib * 1024, qemu: "10".to_string(), ..HostCapabilities::default() };
@@ -220,7 +220,8 @@ proptest! {
 fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
     let mut state = hosts(&[8, 8, 8]);
     add_running_vm(&mut state, 1, 1, 1024);
-    for (node, build) in state.nodes.values_mut().zip(["old", "new", "old"]) {
+    for (node, build) in [(N1, "old"), (N2, "new"), (N3, "old")] {
+        let node = state.nodes.get_mut(&node).expect("a host");
         node.facts = node.facts.clone().with_uefi(build).with_tpm();
     }
     let best =

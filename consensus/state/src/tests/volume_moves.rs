@@ -192,7 +192,7 @@ fn repeated_request_starts_one_migration() {
     let begin = cluster.proposal(N1, migrate_data(P3, 1));
     cluster.apply(&begin);
     cluster.state.outcomes.remove(&begin.id);
-    cluster.state.outcome_order.retain(|id| *id != begin.id);
+    cluster.state.outcome_order = cluster.state.outcome_order.iter().copied().filter(|id| *id != begin.id).collect();
     let volumes = cluster.state.volumes.clone();
     assert_eq!(cluster.apply(&begin).outcome, ApplyOutcome::Accepted(begin.id));
     assert_eq!(cluster.state.volumes, volumes);

@@ -40,7 +40,7 @@ use pollux_vm::{
     migration_messages::{ControlStreamHeader, MigrationStandbyDevices},
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
@@ -83,6 +83,10 @@ pub(super) struct VmActor {
     mailbox: mpsc::Receiver<VmActorMessage>,
     sender: mpsc::Sender<VmActorMessage>,
     applied: watch::Receiver<Applied>,
+    /// Notified when the applied state changes in a way that affects this VM.
+    affected: Arc<Notify>,
+    /// The index of an outcome that the core got before this node had applied it.
+    awaited_index: Option<u64>,
     leader: watch::Receiver<Option<pollux_state::id::NodeId>>,
     status: watch::Sender<VmActorStatus>,
     guest: watch::Sender<Option<Arc<dyn Guest>>>,
@@ -143,7 +147,13 @@ impl VmActor {
             failed_takeover: taken.map(|taken| taken.op).filter(|op| shared.markers.takeover_never_ran(vm, *op)),
         };
         let (log, log_rx) = watch::channel(left.map_or_else(ConsoleLog::default, |left| left.log));
-        let worker = HypervisorWorker::start(shared.host.clone(), applied.clone(), sender.clone(), &shared.tasks);
+        let worker = HypervisorWorker::start(
+            shared.host.clone(),
+            shared.boots.clone(),
+            applied.clone(),
+            sender.clone(),
+            &shared.tasks,
+        );
         let leader = shared.log.leader();
         let (reporter, reports) = mpsc::channel(MAILBOX_CAPACITY);
         let actor = Self {
@@ -156,6 +166,8 @@ impl VmActor {
             mailbox,
             sender: sender.clone(),
             applied,
+            affected: Arc::default(),
+            awaited_index: None,
             leader,
             status,
             guest,
@@ -184,6 +196,7 @@ impl VmActor {
             keep_requested: false,
         };
         let handle = VmActorHandle {
+            affected: actor.affected.clone(),
             sender,
             status: status_rx,
             guest: guest_rx,
@@ -286,7 +299,8 @@ impl VmActor {
             () = self.shared.closing.cancelled(), if !self.closing => Some(VmActorInput::Closing),
             () = self.shared.keeping.cancelled(), if !self.keeping => Some(VmActorInput::Keeping),
             // A failed log decides nothing more; running guests continue (safety rule 6).
-            Ok(()) = self.applied.changed() => Some(VmActorInput::Applied),
+            () = self.affected.notified() => Some(VmActorInput::Applied),
+            Ok(()) = self.applied.changed(), if self.awaited_index.is_some() => Some(VmActorInput::Applied),
             Ok(()) = self.leader.changed() => Some(VmActorInput::Leader),
             mail = self.mailbox.recv() => mail.map(VmActorInput::Message),
             Some(event) = self.reports.recv() => Some(VmActorInput::Session(event)),
@@ -295,8 +309,10 @@ impl VmActor {
     }
 
     async fn handle_input(&mut self, input: VmActorInput) {
-        // The state may have changed since `select` checked, and the message may depend on that change.
-        if matches!(input, VmActorInput::Message(_)) && self.applied.has_changed().unwrap_or(false) {
+        // The input may depend on a change of which the registry has yet to notify this actor. Not so the report of a
+        // session: the change could end that session, and the report would then count for the next.
+        let needs_state = matches!(input, VmActorInput::Message(_) | VmActorInput::Tick);
+        if needs_state && self.applied.has_changed().unwrap_or(false) {
             self.apply_state().await;
         }
         match input {
@@ -336,7 +352,9 @@ impl VmActor {
     async fn handle_message(&mut self, mail: VmActorMessage) {
         match mail {
             VmActorMessage::Event(event) => {
-                if let VmEvent::ProposalApplied { ticket, .. } = &event {
+                if let VmEvent::ProposalApplied { ticket, index, .. } = &event {
+                    let is_ahead = *index > self.core.view().index;
+                    self.awaited_index = self.awaited_index.max(is_ahead.then_some(*index));
                     self.proposals.remove(ticket);
                     if let Some((_, op)) = self.arrival.take_if(|(arrived, _)| arrived == ticket) {
                         self.report_downtime(op);
@@ -427,6 +445,7 @@ impl VmActor {
     /// The newest applied state as an event for the core.
     fn state_event(&mut self) -> VmEvent {
         let applied = self.applied.borrow_and_update().clone();
+        self.awaited_index.take_if(|index| *index <= applied.applied);
         if let Some(vm) = applied.state.vms.get(&self.vm) {
             self.spec = Some(vm.spec.clone());
             self.terms = vm.terms;

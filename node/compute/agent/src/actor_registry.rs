@@ -1,6 +1,11 @@
 //! Keeps an actor for each VM that involves this node.
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use pollux_link::{PeerAddress, RecvStream, SendStream, VerifiedPeer};
@@ -11,6 +16,7 @@ use pollux_replication::{
 };
 use pollux_state::{
     ClusterState,
+    changes::Baseline,
     id::{MacAddr, NodeId, VmId, VolumeId},
     vm::Vm,
 };
@@ -74,13 +80,14 @@ impl VmActorRegistry {
         vms.spawn(async move {
             // A secondary may have resumed a guest since this daemon adopted its kept guests. Nothing else would
             // discard that one before it expires.
-            let first = applied.borrow().state.clone();
-            let kept = first.vms.keys().filter(|vm| watcher.shared.host.kept_guest(**vm).is_some());
-            kept.for_each(|vm| drop(watcher.ensure_actor(*vm)));
+            let all: Vec<VmId> = applied.borrow().state.vms.keys().copied().collect();
+            let kept = all.into_iter().filter(|vm| watcher.shared.host.kept_guest(*vm).is_some());
+            kept.for_each(|vm| drop(watcher.ensure_actor(vm)));
+            let mut baseline = Baseline::default();
             loop {
                 let state = applied.borrow_and_update().state.clone();
-                let me = watcher.shared.me.node;
-                state.vms.keys().filter(|vm| involves(&state, **vm, me)).for_each(|vm| drop(watcher.ensure_actor(*vm)));
+                watcher.notify_actors(&state, state.affected_since(&baseline).vms);
+                baseline = state.baseline();
                 watcher.shared.notify_changed();
                 if applied.changed().await.is_err() {
                     return;
@@ -88,6 +95,19 @@ impl VmActorRegistry {
             }
         });
         vms
+    }
+
+    /// Wakes the actors of these VMs, and starts those that are missing.
+    fn notify_actors(&self, state: &ClusterState, vms: BTreeSet<VmId>) {
+        for vm in vms {
+            let running =
+                self.actors().get(&vm).filter(|handle| !handle.sender.is_closed()).map(|it| it.affected.clone());
+            match running {
+                Some(affected) => affected.notify_one(),
+                None if involves(state, vm, self.shared.me.node) => drop(self.ensure_actor(vm)),
+                None => {}
+            }
+        }
     }
 
     /// The status of `vm`'s actor, if there is one.
@@ -382,7 +402,11 @@ impl VmActorRegistry {
 
     /// Handles the end of an actor. Decisions made meanwhile may require another one.
     fn on_actor_exit(&self, vm: VmId) {
-        self.actors().retain(|known, handle| *known != vm || !handle.sender.is_closed());
+        let mut actors = self.actors();
+        if actors.get(&vm).is_some_and(|handle| handle.sender.is_closed()) {
+            actors.remove(&vm);
+        }
+        drop(actors);
         let state = self.shared.log.watch().borrow().state.clone();
         if !self.cancel.is_cancelled() && involves(&state, vm, self.shared.me.node) {
             drop(self.ensure_actor(vm));

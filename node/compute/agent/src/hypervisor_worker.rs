@@ -66,6 +66,7 @@ pub(super) struct HypervisorWorker {
 
 struct HypervisorWorkerState {
     host: Arc<dyn GuestLauncher>,
+    boots: crate::BootLimit,
     applied: watch::Receiver<Applied>,
     mailbox: mpsc::Sender<VmActorMessage>,
     tasks: TaskTracker,
@@ -78,6 +79,7 @@ struct HypervisorWorkerState {
 impl HypervisorWorker {
     pub(super) fn start(
         host: Arc<dyn GuestLauncher>,
+        boots: crate::BootLimit,
         applied: watch::Receiver<Applied>,
         mailbox: mpsc::Sender<VmActorMessage>,
         tasks: &TaskTracker,
@@ -87,6 +89,7 @@ impl HypervisorWorker {
         let cancel = CancellationToken::new();
         let mut worker = HypervisorWorkerState {
             host,
+            boots,
             applied,
             mailbox,
             tasks: tasks.clone(),
@@ -203,6 +206,10 @@ impl HypervisorWorkerState {
                 created
             }
             None if origin == GuestInitialState::SameMemory => Err(ReplicatedGuestError::new("its machine is gone")),
+            None if origin == GuestInitialState::Boot => {
+                let launched = self.boots.run(&self.cancel, async { self.host.launch(request).await }).await;
+                launched.unwrap_or_else(|| Err(ReplicatedGuestError::new("its start was cancelled")))
+            }
             None => self.host.launch(request).await,
         };
         let event = match created {

@@ -11,6 +11,7 @@
 
 mod actor;
 mod actor_registry;
+mod boot_limit;
 mod clock;
 mod console;
 mod error;
@@ -45,6 +46,7 @@ use tracing::Instrument;
 
 pub use actor::VmActorStatus;
 pub use actor_registry::VmActorRegistry;
+pub use boot_limit::BootLimit;
 pub use clock::DaemonUptimeClock;
 pub use console::{CONSOLES_MAX, ConsoleChangeWaiter, ConsoleClientCountGuard, ConsoleHandle};
 pub use error::VmRequestError;
@@ -79,6 +81,8 @@ pub struct VmActorSharedContext {
     pub endpoint: QuicEndpoint,
     /// The rate limit for all bulk traffic of this node.
     pub bulk: Arc<BandwidthBudget>,
+    /// The limit on concurrent boots.
+    pub boots: BootLimit,
     /// Markers that prove a standby never ran.
     pub markers: GuestNeverRanMarkers,
     /// The time limits of the cores.

@@ -407,11 +407,13 @@ impl VmCore {
         let proposal = self.proposals.remove(at);
         match outcome {
             ApplyOutcome::Owned(generation) => {
-                if index >= self.view.index
-                    && let Some(record) = &mut self.view.vm
+                // A view at the same index may include later proposals of the same log entry, which must not be
+                // undone. If it lacks this one, the complete view follows.
+                if let Some(mut record) = self.view.vm.clone().filter(|_| index >= self.view.index)
                     && record.apply_committed(self.me, *generation, &proposal.command)
+                    && (index > self.view.index || self.view.vm.as_ref() == Some(&record))
                 {
-                    self.view.index = index;
+                    self.view = VmReplicatedState { index, vm: Some(record) };
                     // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
                     // from following this entry (safety rule 7).
                     let is_new =

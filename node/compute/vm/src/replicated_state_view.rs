@@ -5,7 +5,10 @@ use pollux_state::{
     feature_level::{FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, OperationKind},
-    vm::{DesiredVmState, LockstepPair, PairReplacementNode, Protection, TakeoverAwaitingLease, Vm, VmOwnershipPhase},
+    vm::{
+        DesiredVmState, LockstepPair, PairReplacementNode, Protection, TakeoverAwaitingLease, Vm, VmOwnershipPhase,
+        VmPlacementPriority,
+    },
 };
 
 /// The newest known state of one VM.
@@ -119,10 +122,9 @@ fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
     };
     let starts = |vm: &Vm| vm.effective_desired() == DesiredVmState::Running && nobody_runs(vm);
     let ready = |vm: &Vm| vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none());
-    let comes_first = |other: &Vm| {
-        other.spec.priority < vm.spec.priority && other.home == vm.home && other.failed_starts == 0 && starts(other)
-    };
-    starts(vm) && state.vms.values().any(|other| comes_first(other) && ready(other))
+    let higher = VmPlacementPriority::ALL.into_iter().filter(|priority| *priority < vm.spec.priority);
+    let mut others = higher.flat_map(|priority| state.vms_at_home(vm.home, priority));
+    starts(vm) && others.any(|other| other.failed_starts == 0 && starts(other) && ready(other))
 }
 
 impl VmRecordForActor {

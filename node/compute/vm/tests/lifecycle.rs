@@ -22,6 +22,20 @@ fn start_claims_launches_then_resumes() {
 }
 
 #[test]
+fn outcome_does_not_undo_a_later_proposal_of_the_same_entry() {
+    let mut rig = VmCoreTestRig::new();
+    let fx = rig.commit(4, STOPPED);
+    let (ticket, _) = proposal(&fx).expect("it claims the VM");
+
+    // One entry has the claim, and an operator's override that gives the VM to another node.
+    rig.record.home = OTHER.node;
+    rig.commit(7, running(OTHER));
+    let fx = rig.send(VmEvent::ProposalApplied { ticket, index: rig.index, outcome: owned(5) });
+
+    assert!(fx.is_empty() && rig.core.is_idle(), "{fx:?}");
+}
+
+#[test]
 fn stopped_or_remote_vm_is_ignored() {
     let mut rig = VmCoreTestRig::new();
     rig.record.desired = DesiredVmState::Stopped { force: false };

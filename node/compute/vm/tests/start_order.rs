@@ -30,7 +30,14 @@ impl SingleNodeClusterLog {
             at: 0,
             command,
         };
-        self.state.apply(self.index, &proposal).outcome.into_result().expect("it is accepted")
+        let before = self.state.clone();
+        let outcome = self.state.apply(self.index, &proposal).outcome.into_result().expect("it is accepted");
+        let affected = self.state.affected_since(&before.baseline()).vms;
+        for vm in self.state.vms.keys().filter(|vm| !affected.contains(vm)) {
+            let views = [&before, &self.state].map(|state| VmReplicatedState::from_state(state, 0, *vm));
+            assert_eq!(views[0], views[1], "the actor of {vm} would not be woken");
+        }
+        outcome
     }
 
     fn bootstrap() -> Self {

@@ -7,11 +7,11 @@ use std::{
 
 use futures::future::BoxFuture;
 use pollux_api::{
-    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailoverDrillRequest,
-    JoinTokenRequest, JoinTokenView, LockstepPreflight, MigrateVm, NodeView, OperationView, PlacementExplanationView,
-    Preflight, PreflightView, Problem, RECENT_EVENTS_MAX, ReleaseLostVmRequest, RemoveNode, RemovedView,
-    SetVmProtectionRequest, StartVm, StopVm, TakeBack, VmRunStateView, VmSerialConsoleLog, VmView, VolumeView,
-    console::ConsoleStartPosition,
+    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsQuery, EventsView,
+    FailoverDrillRequest, JoinTokenRequest, JoinTokenView, ListQuery, LockstepPreflight, MigrateVm, NodeView,
+    OperationView, PlacementExplanationView, Preflight, PreflightView, Problem, RECENT_EVENTS_MAX,
+    ReleaseLostVmRequest, RemoveNode, RemovedView, SetVmProtectionRequest, StartVm, StopVm, TakeBack,
+    VmSerialConsoleLog, VmView, VolumeView, console::ConsoleStartPosition,
 };
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_http::{ApiBackend, Cluster, console::Duplex};
@@ -28,12 +28,13 @@ use pollux_state::{
 use tokio::sync::watch;
 
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, PROPOSE_MS_MAX, READ_MS_MAX, down_nodes, refusal_error},
+    api_helpers::{DaemonApiService, PROPOSE_MS_MAX, down_nodes, refusal_error},
     monitoring::problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
     name_lookup::{find_host, find_node, find_schedulable_host, find_vm},
     peers::{
         rpc::{VmRuntimeStatus, ask},
         rpc_client,
+        status_queries::StatusQuery,
     },
     storage,
     views::ApiViewBuilder,
@@ -48,33 +49,9 @@ const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 const TOKEN_ADDRESSES_MAX: usize = 4;
 
 impl DaemonApiService {
-    async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
-        match vm.phase.owner() {
-            Some(owner) => rpc_client::query(&self.0, owner.node, ask::VmStatus(vm.id)).await.unwrap_or_default(),
-            None => VmRuntimeStatus { runtime: Some(VmRunStateView::None), ..VmRuntimeStatus::default() },
-        }
-    }
-
-    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and clock skew.
-    async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
-        let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
-        let requests = nodes.iter().map(|node| crate::nodes::clock_skew::query_node(&self.0, node.id));
-        let (reports, clocks): (Vec<_>, Vec<_>) = futures::future::join_all(requests).await.into_iter().unzip();
-        let clocks = nodes.iter().zip(clocks).filter_map(|(node, ahead)| Some((node.name.clone(), ahead?))).collect();
-        let failed = nodes
-            .iter()
-            .zip(&reports)
-            .flat_map(|(node, it)| it.failed_links.iter().map(|(peer, link)| (node.id, *peer, *link)));
-        let mut problems = crate::nodes::links::problems(state, down, failed);
-        problems.extend(
-            reports.into_iter().flat_map(|reports| crate::monitoring::problems::guest_problems(state, reports)),
-        );
-        problems.extend(crate::nodes::clock_skew::problems(clocks));
-        problems
-    }
-
     async fn vm_view(&self, state: &ClusterState, vm: &Vm) -> VmView {
-        let runtime = self.runtime_status(vm).await;
+        let live = StatusQuery::of_vms([vm]).send(&self.0).await.remove(&vm.id);
+        let runtime = live.unwrap_or_else(|| VmRuntimeStatus::unreported(vm));
         let status = self.consensus().status();
         ApiViewBuilder { state, consensus: &status, health: None }.vm(vm, runtime)
     }
@@ -137,26 +114,16 @@ impl ApiBackend for DaemonApiService {
         self.consensus().since_leader_contact().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn events(&self, after: Option<u64>) -> BoxFuture<'_, Result<EventsView, ApiError>> {
-        Box::pin(async move {
-            let mut state = self.applied();
-            // This node may briefly lag the one that issued the cursor. One linearizable read distinguishes that from
-            // another cluster's cursor, which would block until this cluster had as many events. Ordinary long polls
-            // skip the read.
-            if let Some(after) = after.filter(|after| *after > state.last_event)
-                && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
-            {
-                state = self.applied();
-                if after > state.last_event {
-                    let message = format!("event {after} does not exist: the newest event is {}", state.last_event);
-                    return Err(ApiError::new(ErrorCode::FailedPrecondition, message)
-                        .todo("the cursor belongs to another cluster; start without one"));
-                }
-            }
-            let status = self.consensus().status();
-            let builder = ApiViewBuilder { state: &state, consensus: &status, health: None };
-            Ok(EventsView::after(state.events.iter().map(|event| builder.event(event)), after))
-        })
+    fn events<'a>(&'a self, query: &'a EventsQuery) -> BoxFuture<'a, Result<EventsView, ApiError>> {
+        Box::pin(self.list_events(query))
+    }
+
+    fn vms<'a>(&'a self, query: &'a ListQuery) -> BoxFuture<'a, Result<Vec<VmView>, ApiError>> {
+        Box::pin(self.list_vms(query))
+    }
+
+    fn volumes<'a>(&'a self, query: &'a ListQuery) -> BoxFuture<'a, Result<Vec<VolumeView>, ApiError>> {
+        Box::pin(self.list_volumes(query))
     }
 
     fn delete_vm<'a>(&'a self, name: &'a str, request: DeleteVm) -> BoxFuture<'a, Result<VmView, ApiError>> {
@@ -175,7 +142,7 @@ impl ApiBackend for DaemonApiService {
         Box::pin(async move {
             let state = self.applied();
             let vm = find_vm(&state, name)?;
-            let node = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+            let node = vm.location();
             let log = rpc_client::console_log(&self.0, node, vm.id, from).await.ok_or_else(|| {
                 ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
                     .vm(name)
@@ -224,61 +191,7 @@ impl ApiBackend for DaemonApiService {
 
 impl Cluster for DaemonApiService {
     async fn cluster(&self) -> Result<ClusterView, ApiError> {
-        let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
-        let health = if quorum { self.health().await } else { None };
-        let (state, status) = (self.applied(), self.consensus().status());
-        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
-        let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut problems = crate::monitoring::problems::collect(&state, &status, &nodes, quorum);
-        let down = down_nodes(health.as_ref());
-        let seen = self.observations(&health);
-        let (pools, compared, troubles) = tokio::join!(
-            self.pool_reports(&state, &seen),
-            self.comparisons(&state, &down),
-            self.reported_problems(&state, &down)
-        );
-        let (space, healing) = (storage::space_by_pool(&pools), self.healing_status(&state, seen, &pools).await);
-        problems.extend(storage::volume_problems(&state, &down, &space));
-        problems.extend(healing.problems);
-        problems.extend(storage::failed_pool_problems(&state, &pools));
-        problems.extend(storage::capacity_problems(&state, &space));
-        problems.extend(storage::scrub_problems(&state, &compared));
-        problems.extend(troubles);
-        let (gaps, cannot_restart) = crate::monitoring::problems::ha_problems(&state, &down, self.0.wall.now());
-        problems.extend(gaps);
-        problems.extend(crate::notifications::problems(&state));
-        let applied = self.consensus().watch().borrow().applied;
-        Ok(ClusterView {
-            id: self.0.identity.cluster().to_string(),
-            healthy: problems.is_empty(),
-            answered_by: self.0.identity.name().to_owned(),
-            // Without a quorum, a node keeps reporting the last leader it knew.
-            leader: status.leader.filter(|_| quorum).map(|leader| builder.node_name(leader)),
-            term: status.term,
-            quorum,
-            voters: status.voters.iter().map(|voter| builder.node_name(*voter)).collect(),
-            may_lose: quorum.then(|| crate::monitoring::problems::failure_tolerance(&nodes)).flatten(),
-            touched_ms: status.touched_ms,
-            level: state.level,
-            applied,
-            vms: state.vms.len() as u64,
-            vms_running: state
-                .vms
-                .values()
-                .filter_map(|vm| vm.phase.owner())
-                // Without a quorum, this node can only vouch for itself.
-                .filter(|owner| !down.contains(&owner.node) && (quorum || owner.node == self.0.identity.node()))
-                .count() as u64,
-            nodes,
-            problems,
-            cannot_restart,
-            failovers: builder.failovers(),
-            unprotected: crate::views::unprotected(state.vms.values(), pollux_agent::host_ms()),
-            healing: healing.tasks,
-            racks: crate::healing::status::racks(&state, &down, &status.voters.iter().copied().collect()),
-            notes: crate::healing::status::notes(&state, &down),
-        })
+        self.cluster_status().await
     }
 
     async fn create_token(&self, request: JoinTokenRequest) -> Result<JoinTokenView, ApiError> {
@@ -335,14 +248,6 @@ impl Cluster for DaemonApiService {
         let mut view = builder.node(node);
         view.refused = rpc_client::query(&self.0, node.id, ask::RejectedRequests).await;
         Ok(view)
-    }
-
-    async fn vms(&self) -> Result<Vec<VmView>, ApiError> {
-        let state = self.applied();
-        let views = state.vms.values().map(|vm| self.vm_view(&state, vm));
-        let mut views: Vec<VmView> = futures::future::join_all(views).await;
-        views.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(views)
     }
 
     async fn vm(&self, name: &str) -> Result<VmView, ApiError> {
@@ -424,7 +329,7 @@ impl Cluster for DaemonApiService {
     async fn preflight_vm(&self, name: &str, request: Preflight) -> Result<PreflightView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
         let (vm, checker) = (find_vm(&state, name)?, self.checker(&state, &health));
-        let owner = Some(vm.phase.owner().map_or(vm.home, |owner| owner.node));
+        let owner = Some(vm.location());
         let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
         let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
         let storage_options = storage::StorageMigrationOptions { storage, pool };
@@ -464,10 +369,12 @@ impl Cluster for DaemonApiService {
             .collect();
         lately.reverse();
         let down = down_nodes(health.as_ref());
-        let seen = self.observations(&health);
+        let mut seen = self.observations(&health);
         let pools = self.pool_reports(&state, &seen).await;
-        let (space, mut healing) =
-            (storage::space_by_pool(&pools), self.healing_status(&state, seen, &pools).await.tasks);
+        self.add_storage(&state, &pools, &mut seen).await;
+        let (space, planned) = (storage::space_by_pool(&pools), state.clone());
+        let mut healing =
+            pollux_http::blocking(move || crate::healing::status::healing_status(&planned, &seen).tasks).await?;
         healing.retain(|task| task.vm.as_ref() == Some(&vm.spec.name));
         let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
         let mut troubles: Vec<Problem> =

@@ -24,6 +24,7 @@ mod healing;
 mod jobs;
 mod leader_adapter;
 mod lifecycle;
+mod lists;
 mod metrics;
 mod monitoring;
 mod name_list_format;

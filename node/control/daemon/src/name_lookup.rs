@@ -16,11 +16,7 @@ pub(crate) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<
 
 pub(crate) fn find_vm<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
     let names = || state.vms.values().map(|vm| vm.spec.name.as_str());
-    state
-        .vms
-        .values()
-        .find(|vm| vm.spec.name == name)
-        .ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
+    state.vm_named(name).ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
 }
 
 pub(crate) fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {

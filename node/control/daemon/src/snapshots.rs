@@ -123,7 +123,7 @@ impl DaemonApiService {
         let vm = user.filter(|_| request.of.vm.is_some());
         let parts = consistent_parts(&state, &request.of, &volumes)?;
         if let Some(vm) = vm
-            && state.vms.values().any(|other| other.spec.name == request.to)
+            && state.vm_named(&request.to).is_some()
         {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {} already exists", request.to))
                 .vm(&request.to)

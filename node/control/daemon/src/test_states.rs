@@ -39,7 +39,9 @@ pub(crate) fn three_nodes() -> ClusterState {
 /// [`three_nodes`] with the unused volume `data`, whose replicas 1 and 2 on n1 and n2 are in sync.
 pub(crate) fn mirrored_volume() -> (ClusterState, Volume) {
     let volume = pollux_fixtures::state::volume(&[1, 2], &[1, 2]);
-    (ClusterState { volumes: [(volume.id, volume.clone())].into(), ..three_nodes() }, volume)
+    let mut state = three_nodes();
+    state.volumes.insert(volume.id, volume.clone());
+    (state, volume)
 }
 
 /// [`three_nodes`] with VM 1, `web`, which runs on n1 with n2 as its secondary.
@@ -56,5 +58,7 @@ pub(crate) fn lockstep_pair() -> ClusterState {
         },
     });
     let vm: Vm = serde_json::from_value(vm).unwrap();
-    ClusterState { vms: [(vm.id, vm)].into(), ..three_nodes() }
+    let mut state = three_nodes();
+    state.vms.insert(vm.id, vm);
+    state
 }

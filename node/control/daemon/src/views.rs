@@ -329,7 +329,7 @@ impl ApiViewBuilder<'_> {
             left: match operation.kind {
                 OperationKind::Drain { node, .. } if operation.ended.is_none() => self.remaining_vms(node),
                 OperationKind::Drain { node, .. } => {
-                    let there = self.state.vms.values().filter(|vm| vm.is_on(node));
+                    let there = self.state.vms_involving(node).filter(|vm| vm.is_on(node));
                     there.map(|vm| vm.spec.name.clone()).collect()
                 }
                 OperationKind::Migrate { .. }

@@ -54,7 +54,9 @@ pub fn plan(state: &ClusterState, seen: &Observations, failed_logs: &BTreeSet<No
     }
     let mut scheduler = LazyCell::new(|| VmScheduler::new(state, down.clone()));
     let mut planned = Vec::new();
-    for vm in by_priority(state.vms.values().filter(|vm| vm.protection != Protection::None)) {
+    let vms = suspect_hosts(state, failed_logs).into_iter().flat_map(|host| state.vms_involving(host));
+    let vms: alloc::collections::BTreeMap<VmId, &Vm> = vms.map(|vm| (vm.id, vm)).collect();
+    for vm in by_priority(vms.into_values().filter(|vm| vm.protection != Protection::None)) {
         let Some(host) = settled_host(state, vm).filter(|host| !down.contains(&host.id)) else { continue };
         let Some((cause, why)) = cause(state, seen, failed_logs, vm, host) else { continue };
         if state.queued_migration(vm.id).is_some() || is_backing_off(state, seen, vm) {
@@ -68,6 +70,22 @@ pub fn plan(state: &ClusterState, seen: &Observations, failed_logs: &BTreeSet<No
         planned.push(Evacuation { vm: vm.id, from: host.id, cause, why, targets });
     }
     planned
+}
+
+/// The hosts on which [`cause`] can find anything.
+fn suspect_hosts(state: &ClusterState, failed_logs: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let mut hosts = failed_logs.clone();
+    hosts.extend(state.nodes.values().filter(|node| !node.lost_uplinks.is_empty()).map(|node| node.id));
+    for operation in state.operations.values() {
+        if let OperationKind::Rebuild { from_node, .. } = operation.kind {
+            hosts.extend(from_node);
+        }
+    }
+    for volume in state.degraded_volumes() {
+        let failed = volume.replicas.iter().filter(|(_, it)| it.failed.is_some());
+        hosts.extend(failed.filter_map(|(id, _)| state.node_of_replica(volume, *id)));
+    }
+    hosts
 }
 
 /// The host of a VM that is running, and neither stopping nor changing hosts.

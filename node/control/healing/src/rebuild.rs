@@ -53,12 +53,8 @@ pub enum PlannerDefect {
 /// True if [`plan`] can find anything to do without a host or pool failing first.
 #[must_use]
 pub fn has_work(state: &ClusterState) -> bool {
-    let is_degraded = |volume: &Volume| {
-        volume.missing_replicas > 0
-            || volume.replicas.iter().any(|(id, it)| it.failed.is_some() || !volume.set.contains(id))
-    };
     let drains = state.nodes.keys().any(|node| state.volumes_blocking_drain(*node).next().is_some());
-    drains || state.volumes.values().any(is_degraded)
+    drains || state.degraded_volumes().next().is_some()
 }
 
 /// Plans rebuilds.

@@ -35,8 +35,9 @@ const RESTART_TIMEOUT: Duration = Duration::from_millis(2 * LEASE_MS);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Failed starts at home before another node tries.
 const STARTS_MAX: u32 = 2;
-/// Maximum number of VMs with concurrent host checks, and with concurrent proposals.
-const CONCURRENCY: usize = 16;
+/// Maximum number of VMs with concurrent host checks, and with concurrent proposals, which share log entries.
+const CHECKS_MAX: usize = 64;
+const PROPOSALS_MAX: usize = 256;
 /// Timeout for placing higher-priority VMs. Those still undecided by then keep the capacity reserved for them.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -155,7 +156,7 @@ async fn restart(
     tried: &FailedNodes,
 ) -> Vec<HaRestartOutcome> {
     let mut scheduler = VmScheduler::new(state, down.clone());
-    let (checks, proposals) = (Semaphore::new(CONCURRENCY), Semaphore::new(CONCURRENCY));
+    let (checks, proposals) = (Semaphore::new(CHECKS_MAX), Semaphore::new(PROPOSALS_MAX));
     let round = HaRestartPollContext { daemon, state, last_contact, checks, proposals };
     let (notify, mut placed) = mpsc::channel(lost.len().max(1));
     let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
@@ -186,7 +187,7 @@ async fn restart(
 fn choose<'a>(scheduler: &mut VmScheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes) -> Vec<(&'a Vm, Vec<NodeId>)> {
     let mut chosen = Vec::new();
     for vm in vms.iter().copied() {
-        let from = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        let from = vm.location();
         let mut candidates = scheduler.ranked(vm.into(), Some(from));
         // Nodes on which it has not failed yet come first.
         let failed = tried.get(&vm.id);

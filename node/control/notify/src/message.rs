@@ -20,7 +20,7 @@ pub fn pending(state: &ClusterState, delivered: u64) -> Vec<NotificationItem> {
     let gap = dropped.map(|oldest| {
         item(NotificationKind::Info, oldest.at, "older events were dropped before they could be delivered".into())
     });
-    let items = state.events.iter().filter(|event| event.number > delivered).filter_map(|event| {
+    let items = state.events_after(delivered).filter_map(|event| {
         let (kind, problem) = match event.notice.clone()? {
             Notice::Action => (NotificationKind::Action, None),
             Notice::ProblemRaised(key) => (NotificationKind::Problem, Some(key)),

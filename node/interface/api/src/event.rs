@@ -25,22 +25,10 @@ pub struct EventView {
 /// Events after a given one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct EventsView {
-    /// Cursor for the next request: the number of the last event in this response or an earlier one.
+    /// Cursor for the next request: the number of the last event that was examined.
     pub cursor: u64,
     /// Number of events after the given one that the cluster does not keep any more.
     pub missed: u64,
     /// The events, oldest first.
     pub events: Vec<EventView>,
-}
-
-impl EventsView {
-    /// Selects the retained events after number `after`, or all of them. Numbers have no gaps, so the count of dropped
-    /// events is known.
-    #[must_use]
-    pub fn after(kept: impl Iterator<Item = EventView>, after: Option<u64>) -> Self {
-        let events: Vec<EventView> = kept.filter(|event| after.is_none_or(|after| event.number > after)).collect();
-        let missed = after.zip(events.first()).map_or(0, |(after, first)| first.number - after - 1);
-        let cursor = events.last().map_or(after.unwrap_or_default(), |event| event.number);
-        Self { cursor, missed, events }
-    }
 }

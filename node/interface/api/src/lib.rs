@@ -28,6 +28,7 @@ mod event;
 mod failover;
 mod host_check;
 mod import_export;
+mod list_query;
 mod migration;
 mod node;
 mod node_links;
@@ -73,6 +74,7 @@ pub use import_export::{
     ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume, NewVmImageSource,
     TransferKind,
 };
+pub use list_query::{EventsQuery, ListQuery, SearchWords};
 pub use migration::{
     BLACKOUT_MS_DEFAULT, Blocker, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
     MigrationVolumePlanView, Preflight, PreflightView,
@@ -122,7 +124,7 @@ pub use volume::{
 /// Largest request body in bytes.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Largest response that a client accepts, in bytes.
-pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Request timeout in milliseconds.
 pub const REQUEST_MS_MAX: u64 = 15_000;
 /// Additional time for a request that clones volumes, in milliseconds. Cloning takes longer the more fragmented they are.

@@ -1,7 +1,7 @@
 //! `pollux events`: past and new events, each once and in order.
 //!
 //! Events are numbered consecutively, and the last number printed is the cursor: resuming after it, on any node,
-//! neither skips nor repeats an event. The cluster keeps the last 1024; events dropped before they were read are always
+//! neither skips nor repeats an event. The cluster keeps the last 32768; events dropped before they were read are always
 //! reported as a gap.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ Examples:
   pollux events --follow
   pollux events --follow --after 1234 -o json   # from there on, as JSON
 
-The number before each event is the cursor. The cluster keeps the last 1024 events. Older ones are reported as a gap: a line that
+The number before each event is the cursor. The cluster keeps the last 32768 events. Older ones are reported as a gap: a line that
 begins with `--`, or an object {\"gap\": {\"after\", \"first\", \"missed\"}}.";
 
 /// Duration of one long poll.
@@ -112,32 +112,14 @@ mod tests {
         EventView { user: None, number, at: 1_700_000_000_000, node: None, vm, operation: None, text }
     }
 
-    /// A cluster that remembers events 8 to 10.
-    fn retained_events(after: Option<u64>) -> EventsView {
-        EventsView::after((8..=10).map(event), after)
-    }
-
-    #[test]
-    fn cursor_resumes_and_counts_missed_events() {
-        for (after, missed, cursor, count) in [
-            (None, 0, 10, 3),
-            (Some(0), 7, 10, 3),
-            (Some(6), 1, 10, 3),
-            (Some(7), 0, 10, 3),
-            (Some(9), 0, 10, 1),
-            (Some(10), 0, 10, 0),
-            (Some(11), 0, 11, 0),
-        ] {
-            let found = retained_events(after);
-            assert_eq!((found.missed, found.cursor, found.events.len()), (missed, cursor, count), "after {after:?}");
-        }
-        let nothing = EventsView::after(std::iter::empty(), None);
-        assert_eq!((nothing.missed, nothing.cursor), (0, 0));
+    /// The response of a cluster that has retained events 8 to 10.
+    fn retained_events(after: u64) -> EventsView {
+        EventsView { cursor: 10, missed: 7 - after, events: (8..=10).map(event).collect() }
     }
 
     #[test]
     fn a_gap_is_a_line_of_its_own_in_every_format() {
-        let found = retained_events(Some(5));
+        let found = retained_events(5);
         let text = render_events(OutputFormat::Table, &found, Some(5)).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "-- events 6 to 7 are no longer kept: 2 missed");
@@ -147,7 +129,7 @@ mod tests {
         assert_eq!(lines[0], serde_json::json!({ "gap": { "after": 5, "first": 8, "missed": 2 } }));
         assert_eq!(lines[1..].iter().map(|line| line["number"].as_u64().unwrap()).collect::<Vec<_>>(), [8, 9, 10]);
         assert!(render_events(OutputFormat::Yaml, &found, Some(5)).unwrap().starts_with("---\ngap:\n"));
-        let complete = render_events(OutputFormat::Table, &retained_events(Some(7)), Some(7)).unwrap();
+        let complete = render_events(OutputFormat::Table, &retained_events(7), Some(7)).unwrap();
         assert!(!complete.contains("--"), "nothing is missing");
     }
 }

@@ -27,6 +27,7 @@ mod fullscreen_detection;
 mod healing_table;
 mod in_process_commands;
 mod lab;
+mod list_filter;
 mod man;
 mod metrics;
 mod name_completion;

@@ -12,9 +12,9 @@ pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
         noun,
         CliCommand::Cluster(cluster::ClusterSubcommand::Status | cluster::ClusterSubcommand::Show)
             | CliCommand::Node(node::NodeSubcommand::List | node::NodeSubcommand::Show { .. })
-            | CliCommand::Vm(vm::VmSubcommand::List | vm::VmSubcommand::Show { .. } | vm::VmSubcommand::Why { .. })
+            | CliCommand::Vm(vm::VmSubcommand::List(_) | vm::VmSubcommand::Show { .. } | vm::VmSubcommand::Why { .. })
             | CliCommand::Pool(pool::PoolSubcommand::List)
-            | CliCommand::Volume(volume::VolumeSubcommand::List | volume::VolumeSubcommand::Show { .. })
+            | CliCommand::Volume(volume::VolumeSubcommand::List(_) | volume::VolumeSubcommand::Show { .. })
             | CliCommand::Snapshot(snapshot::SnapshotSubcommand::List { .. })
             | CliCommand::Op(op::OperationSubcommand::List | op::OperationSubcommand::Show { .. })
     );

@@ -2,7 +2,10 @@
 
 use axum::body::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
-use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmSerialConsoleLog, console::ConsoleStartPosition};
+use pollux_api::{
+    ApiError, DeleteVm, DeleteVolume, EventsQuery, EventsView, ListQuery, VmSerialConsoleLog,
+    console::ConsoleStartPosition,
+};
 use tokio::sync::watch;
 
 use super::{
@@ -57,9 +60,15 @@ pub trait ApiBackend: Verbs {
     /// since the daemon started.
     fn age_ms(&self) -> Option<u64>;
 
-    /// Events with a number above `after`, or all retained ones. A number beyond the latest belongs to another cluster,
-    /// and is rejected once that is certain.
-    fn events(&self, after: Option<u64>) -> BoxFuture<'_, Result<EventsView, ApiError>>;
+    /// The retained events that match. A cursor beyond the latest event belongs to another cluster, and is rejected
+    /// once that is certain.
+    fn events<'a>(&'a self, query: &'a EventsQuery) -> BoxFuture<'a, Result<EventsView, ApiError>>;
+
+    /// A page of the VMs that match.
+    fn vms<'a>(&'a self, query: &'a ListQuery) -> BoxFuture<'a, Result<Vec<VmView>, ApiError>>;
+
+    /// A page of the volumes that match, without snapshots.
+    fn volumes<'a>(&'a self, query: &'a ListQuery) -> BoxFuture<'a, Result<Vec<VolumeView>, ApiError>>;
 
     /// Deletes a stopped VM, and its volumes if the request names them. Returns its last view.
     fn delete_vm<'a>(&'a self, name: &'a str, request: DeleteVm) -> BoxFuture<'a, Result<VmView, ApiError>>;

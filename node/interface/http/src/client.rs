@@ -20,7 +20,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pollux_api::{
-    AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
+    AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, ListQuery, REQUEST_MS_MAX,
     RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmSerialConsoleLog, WAIT_MS_MAX,
     console::{ConsoleFrame, ConsoleStartPosition, PROTOCOL},
     request_codec::segment,
@@ -189,6 +189,38 @@ impl ApiClient {
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
+    }
+
+    /// All VMs.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn vms(&self) -> Result<Vec<VmView>, ApiError> {
+        self.list_vms(&ListQuery::default()).await
+    }
+
+    /// A page of the VMs that match.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn list_vms(&self, query: &ListQuery) -> Result<Vec<VmView>, ApiError> {
+        parse(&self.call(HttpClientRequest::new(Method::GET, query.append_to("/v1/vms"))).await?)
+    }
+
+    /// All volumes.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn volumes(&self) -> Result<Vec<VolumeView>, ApiError> {
+        self.list_volumes(&ListQuery::default()).await
+    }
+
+    /// A page of the volumes that match.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn list_volumes(&self, query: &ListQuery) -> Result<Vec<VolumeView>, ApiError> {
+        parse(&self.call(HttpClientRequest::new(Method::GET, query.append_to("/v1/volumes"))).await?)
     }
 
     /// Events after number `after`, or all that are kept, waiting up to `wait` for the first.

@@ -106,6 +106,11 @@ impl ApiRequestContext {
         self.query.as_ref().map_err(Clone::clone)
     }
 
+    /// This request with another query, for routes that take more parameters.
+    pub(crate) fn with_query(self, query: ReadQuery) -> Self {
+        Self { query: Ok(query), ..self }
+    }
+
     /// Responds with the result of `call`, according to the verb's kind.
     pub(crate) async fn respond(&self, kind: ApiCallSemantics, call: &BackendCall<'_>) -> HandlerResult {
         match kind {
@@ -219,6 +224,16 @@ pub(crate) async fn write<T>(
     })
 }
 
+/// Runs `work` outside the runtime, which also serves Raft and guests' frames. For work that grows with the cluster.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// [`encode`] for a value that grows with the cluster.
+pub(crate) async fn encode_large<T: Serialize + Send + 'static>(value: T) -> Result<Vec<u8>, ApiError> {
+    blocking(move || encode(&value)).await?
+}
+
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, ApiError> {
     serde_json::to_vec(value).map_err(|error| ApiError::internal(format!("cannot encode the response: {error}")))
 }
@@ -234,7 +249,7 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> HandlerResult
     json_response(status, encode(value)?)
 }
 
-fn json_response(status: StatusCode, body: Vec<u8>) -> HandlerResult {
+pub(crate) fn json_response(status: StatusCode, body: Vec<u8>) -> HandlerResult {
     Ok((status, [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
 }
 

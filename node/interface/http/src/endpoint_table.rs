@@ -21,7 +21,6 @@ macro_rules! verbs {
                 Viewer Read GET "/v1/nodes" nodes() -> Vec<NodeView>, "All nodes";
                 Viewer Read GET "/v1/nodes/{name}" node(name) -> NodeView, "One node";
                 Admin Write POST "/v1/nodes/{name}/remove" remove_node(name): RemoveNode -> RemovedView, "Remove a node permanently";
-                Viewer Read GET "/v1/vms" vms() -> Vec<VmView>, "All VMs";
                 Operator Create POST "/v1/vms" create_vm(): CreateVm -> VmView, "Create a VM";
                 Viewer Watch GET "/v1/vms/{name}" vm/vm_after(name) -> VmView, "One VM";
                 Operator Start POST "/v1/vms/{name}/start" start_vm(name): StartVm -> VmView, "Start a VM";
@@ -83,7 +82,6 @@ macro_rules! verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
                 Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory or a device as a pool";
                 Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
-                Viewer Read GET "/v1/volumes" volumes() -> Vec<VolumeView>, "All volumes";
                 Operator Create POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";
                 Viewer Watch GET "/v1/volumes/{name}" volume/volume_after(name) -> VolumeView, "One volume";
                 Operator Write POST "/v1/volumes/{name}/attach" attach_volume(name): AttachVolume -> VolumeView, "Attach a volume to a VM, even while it runs";

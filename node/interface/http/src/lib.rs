@@ -34,7 +34,7 @@ mod unix_socket_listener;
 pub use backend::{
     ApiBackend, Changes, Chaos, Cluster, Hosts, Notifications, ResourceUsage, Snapshots, Storage, Users, Verbs,
 };
-pub use dispatch::{ErrorResponse, HandlerResult, read};
+pub use dispatch::{ErrorResponse, HandlerResult, blocking, read};
 pub use routes::{documented_routes, openapi_document, required_roles, table};
 
 /// Default path of the daemon's socket.

@@ -11,8 +11,8 @@ use axum::{
 };
 use futures::StreamExt;
 use pollux_api::{
-    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsView, LOG_NEXT_HEADER,
-    SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
+    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery, EventsView,
+    LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
     console::PROTOCOL,
     request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
@@ -25,7 +25,7 @@ use super::{
     connection_upgrade::attach,
     dispatch::{
         ApiCallSemantics, ApiRequestContext, ApiServerContext, ErrorResponse, HandlerResult, JsonRequestBody, encode,
-        json, read, write,
+        encode_large, json, json_response, read, write,
     },
     endpoint_table::{types::*, verbs},
     openapi::{self, ApiResponseFormat, ApiRoute, schema_of},
@@ -77,8 +77,20 @@ const VERBS: &[ApiRoute] = verbs!(routes);
 /// Routes that do not return JSON, or take their input differently.
 const SPECIAL_ROUTES: &[ApiRoute] = &[
     ApiRoute {
+        summary: "All VMs, or a filtered page of them",
+        query: Some(schema_of::<ListQuery>),
+        response: ApiResponseFormat::Json(schema_of::<Vec<VmView>>),
+        ..ApiRoute::new("GET", "/v1/vms", UserRole::Viewer, || get(vms))
+    },
+    ApiRoute {
+        summary: "All volumes, or a filtered page of them",
+        query: Some(schema_of::<ListQuery>),
+        response: ApiResponseFormat::Json(schema_of::<Vec<VolumeView>>),
+        ..ApiRoute::new("GET", "/v1/volumes", UserRole::Viewer, || get(volumes))
+    },
+    ApiRoute {
         summary: "Events",
-        query: Some(schema_of::<ReadQuery>),
+        query: Some(schema_of::<EventsQuery>),
         response: ApiResponseFormat::Json(schema_of::<EventsView>),
         ..ApiRoute::new("GET", "/v1/events", UserRole::Viewer, || get(events))
     },
@@ -197,15 +209,38 @@ async fn metrics(State(context): ServerState) -> HandlerResult {
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_CONTENT_TYPE))], text).into_response())
 }
 
-async fn events(ctx: ApiRequestContext) -> HandlerResult {
-    let query = ctx.query()?;
+async fn vms(ctx: ApiRequestContext, query: TryQuery<ListQuery>) -> HandlerResult {
+    let query = parsed(query)?;
+    let ctx = ctx.with_query((&query).into());
+    ctx.respond(ApiCallSemantics::Read, &|| {
+        Box::pin(async { encode_large(ctx.context.backend.vms(&query).await?).await })
+    })
+    .await
+}
+
+async fn volumes(ctx: ApiRequestContext, query: TryQuery<ListQuery>) -> HandlerResult {
+    let query = parsed(query)?;
+    let ctx = ctx.with_query((&query).into());
+    ctx.respond(ApiCallSemantics::Read, &|| {
+        Box::pin(async { encode_large(ctx.context.backend.volumes(&query).await?).await })
+    })
+    .await
+}
+
+async fn events(ctx: ApiRequestContext, query: TryQuery<EventsQuery>) -> HandlerResult {
+    let query = parsed(query)?;
+    let wait = ReadQuery { wait_ms: query.wait_ms, ..ReadQuery::default() };
     let nothing_new = |found: &EventsView| found.events.is_empty();
-    let found = ctx.long_poll(query, nothing_new, || ctx.context.backend.events(query.after)).await?;
-    json(StatusCode::OK, &found)
+    let found = ctx.long_poll(&wait, nothing_new, || ctx.context.backend.events(&query)).await?;
+    json_response(StatusCode::OK, encode_large(found).await?)
+}
+
+fn parsed<T>(query: TryQuery<T>) -> Result<T, ApiError> {
+    query.map(|Query(query)| query).map_err(|error| ApiError::invalid(error.body_text()))
 }
 
 async fn delete_vm(State(context): ServerState, Path(name): Path<String>, query: TryQuery<DeleteVm>) -> HandlerResult {
-    let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
+    let request = parsed(query)?;
     json(StatusCode::OK, &write(ApiCallSemantics::Write, context.backend.delete_vm(&name, request)).await?)
 }
 
@@ -215,8 +250,7 @@ async fn delete_volume(
     query: TryQuery<DeleteVolumeQuery>,
     JsonRequestBody(body): JsonRequestBody<Map<String, Value>>,
 ) -> HandlerResult {
-    let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
-    let request = DeleteVolumeQuery::request(query, body)?;
+    let request = DeleteVolumeQuery::request(parsed(query), body)?;
     json(StatusCode::OK, &write(ApiCallSemantics::Write, context.backend.delete_volume(&name, request)).await?)
 }
 
@@ -244,7 +278,7 @@ async fn console(
     query: TryQuery<ConsoleQuery>,
     request: Request,
 ) -> HandlerResult {
-    let Query(query) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
+    let query = parsed(query)?;
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("console", PROTOCOL), backend.console(&name, query.start())).await
 }

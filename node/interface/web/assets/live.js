@@ -24,7 +24,10 @@ export async function refresh(isRoutine = false) {
   let response, text;
   try {
     const headers = isRoutine ? { "pollux-renewal": "1" } : {};
-    response = await fetch(location.pathname, { headers, signal: AbortSignal.timeout(RESPONSE_TIMEOUT_MS) });
+    response = await fetch(location.pathname + location.search, {
+      headers,
+      signal: AbortSignal.timeout(RESPONSE_TIMEOUT_MS),
+    });
     text = await response.text();
   } catch {
     return;

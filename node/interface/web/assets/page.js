@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { open } from "./dialog.js";
-import { keepCurrent } from "./live.js";
+import { keepCurrent, refresh } from "./live.js";
 import { stickyFailure } from "./notice.js";
 import { choose, enterFullscreen, syncStage } from "./stage.js";
 
@@ -17,25 +17,24 @@ const BUTTONS = {
     ),
 };
 
-/** Hides the rows and events that lack one of the words. */
-function search() {
-  const box = document.getElementById("search");
-  if (!box) return;
-  const words = box.querySelector("input").value.toLowerCase().split(/\s+/).filter(Boolean);
-  const rows = [...document.querySelectorAll("tbody tr, .events li")];
-  for (const row of rows) row.hidden = !words.every((word) => row.textContent.toLowerCase().includes(word));
-  const [status, found] = [
-    box.querySelector("span"),
-    words.length ? `${rows.filter((row) => !row.hidden).length} found` : "",
-  ];
-  if (status.textContent !== found) status.textContent = found;
+/** Delay after a keystroke before the node is asked. */
+const SEARCH_DELAY_MS = 150;
+let searchTimer;
+
+/** Puts the search into the address, where it survives a reload, and shows the first page of its results. */
+function search({ target }) {
+  if (target.id !== "search-text") return;
+  clearTimeout(searchTimer);
+  searchTimer = setTimeout(() => {
+    history.replaceState(null, "", target.value ? `?${new URLSearchParams({ q: target.value })}` : location.pathname);
+    refresh(true);
+  }, SEARCH_DELAY_MS);
 }
 
 document.addEventListener("click", ({ target }) => {
   for (const [which, press] of Object.entries(BUTTONS)) if (target.closest(which)) press(target.closest(which));
 });
 document.addEventListener("input", search);
-document.addEventListener("renewed", search);
 document.addEventListener("renewed", syncStage);
 keepCurrent();
 syncStage();

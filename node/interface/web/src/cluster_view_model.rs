@@ -7,6 +7,8 @@ use pollux_api::{
     SnapshotView, UsageView, UserRole, UserView, VmView, VolumeView,
 };
 
+use crate::paging::PageQuery;
+
 /// One node's view of the cluster at one instant, with or without a quorum. It is the same for all users.
 #[derive(Debug, Clone)]
 pub struct ClusterOverview {
@@ -26,8 +28,6 @@ pub struct ClusterOverview {
     pub snapshots: Vec<SnapshotView>,
     /// Running and recent operations.
     pub operations: Vec<OperationView>,
-    /// All events, oldest first.
-    pub events: Vec<EventView>,
     /// The latest usage.
     pub usage: UsageView,
     /// The nodes' HTTPS endpoints.
@@ -80,11 +80,14 @@ impl ClusterOverview {
     }
 }
 
-/// An overview and the user viewing it.
+/// An overview, and the request for which it is rendered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PageRenderContext<'a> {
     pub(crate) overview: &'a ClusterOverview,
     pub(crate) user: &'a UserView,
+    pub(crate) query: &'a PageQuery,
+    /// The events of this page, oldest first.
+    pub(crate) events: &'a [EventView],
 }
 
 impl PageRenderContext<'_> {

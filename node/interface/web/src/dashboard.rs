@@ -8,9 +8,11 @@ use pollux_api::UserRole;
 use crate::{
     actions,
     cluster_view_model::{ClusterOverview, PageRenderContext},
-    health_summary, host_pages, tables,
+    health_summary, host_pages,
+    paging::{PAGE_ROWS, excerpt},
+    tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
-    widgets::{problems, section, vm_link},
+    widgets::{count, problems, section, vm_link},
 };
 
 /// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
@@ -19,7 +21,13 @@ const BUSIEST_FROM: usize = 6;
 
 pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let (tone, sentence) = health_summary::summary(&ctx);
+    let words = ctx.query.words();
+    let hosts: Vec<_> = ctx.cluster.nodes.iter().filter(|it| words.matches(|| host_pages::search_text(it))).collect();
+    let vms: Vec<_> = ctx.vms.iter().filter(|vm| words.matches(|| tables::vm_search_text(&ctx, vm))).collect();
+    let found = format!("{} and {} found", count(hosts.len(), "host"), count(vms.len(), "VM"));
+    let (worst, more) = excerpt(&ctx.cluster.problems, "pollux cluster status");
     let none = match (ctx.pools.is_empty(), ctx.user.role) {
+        _ if !ctx.vms.is_empty() => "No VM matches.",
         (true, UserRole::Admin) => {
             "No VMs yet. Their disks need a pool first: a directory or a device on a host. Create one for each host with Add pool, above."
         }
@@ -35,28 +43,30 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let add_pool =
         html! { @if !without_pool.is_empty() { (actions::host::add_pool(&without_pool).primary().button(ctx)) } };
     html! {
-        .verdict.(tone.class()) { h1 { (sentence) } (problems(&ctx.cluster.problems)) }
+        .verdict.(tone.class()) { h1 { (sentence) } (problems(worst)) (more) }
         (health_summary::key_figures(&ctx))
-        (search("Search hosts, VMs and events"))
+        (ctx.query.search_box("Search hosts, VMs and events", &found))
         (tables::active_operations(ctx, |_| true))
         (tables::pending_healing(&ctx, |_| true))
-        (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx)))
-        (section("vms", "Virtual machines", &new_vm, &tables::vms(&ctx, ctx.vms.iter(), none)))
+        (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
+        (section("vms", "Virtual machines", &new_vm, &tables::vms(ctx, &vms, none)))
         (busiest(&ctx))
-        (tables::last_events(&ctx, |_| true))
+        (tables::last_events(ctx))
     }
 }
 
 pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
+    let older = ctx.events.first().filter(|_| ctx.events.len() == PAGE_ROWS.get());
+    let found = format!("{}{} found", ctx.events.len(), if older.is_some() { " or more" } else { "" });
+    let list = html! {
+        (tables::events(ctx))
+        @if let Some(oldest) = older { nav.pager aria-label="Pages of events" { (ctx.query.link("Older", "before", oldest.number)) } }
+    };
     html! {
         h1 { "Events" }
-        (search("Search events"))
-        (section("events", "Newest first", &html! { code { "pollux events" } }, &tables::events(&ctx, usize::MAX, |_| true)))
+        (ctx.query.search_box("Search events", &found))
+        (section("events", "Newest first", &html! { code { "pollux events" } }, &list))
     }
-}
-
-fn search(label: &str) -> Markup {
-    html! { search #search data-keep { input type="search" aria-label=(label) placeholder=(label); span role="status" {} } }
 }
 
 fn busiest(overview: &ClusterOverview) -> Markup {

@@ -12,19 +12,25 @@ use crate::{
     widgets::{self, StatusSeverity, badge, host_link, meter, property_list, prose, section},
 };
 
+fn state_text(node: &NodeView) -> (StatusSeverity, String) {
+    let (tone, text) = match (node.health, &node.drain) {
+        (NodeHealthView::Down, _) => {
+            let text = node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms)));
+            return (StatusSeverity::Bad, text);
+        }
+        _ if node.log == RaftLogHealthView::Failed => (StatusSeverity::Bad, "cannot write its log"),
+        (NodeHealthView::Suspect, _) => (StatusSeverity::Warning, "not responding"),
+        (NodeHealthView::Unknown, _) => (StatusSeverity::Warning, "unknown"),
+        (NodeHealthView::Alive, Some(drain)) if drain.left.is_empty() => (StatusSeverity::Off, "drained"),
+        (NodeHealthView::Alive, Some(_)) => (StatusSeverity::Busy, "draining"),
+        (NodeHealthView::Alive, None) => (StatusSeverity::Good, "up"),
+    };
+    (tone, text.to_owned())
+}
+
 fn state(node: &NodeView) -> Markup {
-    match (node.health, &node.drain) {
-        (NodeHealthView::Down, _) => badge(
-            StatusSeverity::Bad,
-            &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))),
-        ),
-        _ if node.log == RaftLogHealthView::Failed => badge(StatusSeverity::Bad, "cannot write its log"),
-        (NodeHealthView::Suspect, _) => badge(StatusSeverity::Warning, "not responding"),
-        (NodeHealthView::Unknown, _) => badge(StatusSeverity::Warning, "unknown"),
-        (NodeHealthView::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusSeverity::Off, "drained"),
-        (NodeHealthView::Alive, Some(_)) => badge(StatusSeverity::Busy, "draining"),
-        (NodeHealthView::Alive, None) => badge(StatusSeverity::Good, "up"),
-    }
+    let (tone, text) = state_text(node);
+    badge(tone, &text)
 }
 
 fn roles(node: &NodeView) -> String {
@@ -44,7 +50,12 @@ fn pools_of<'a>(overview: &'a ClusterOverview, node: &'a NodeView) -> impl Itera
     overview.pools.iter().filter(|pool| pool.node == node.name)
 }
 
-pub(crate) fn table(overview: &ClusterOverview) -> Markup {
+/// The text of a host that a search examines.
+pub(crate) fn search_text(node: &NodeView) -> String {
+    format!("{} {} {}", node.name, roles(node), state_text(node).1)
+}
+
+pub(crate) fn table(overview: &ClusterOverview, nodes: &[&NodeView]) -> Markup {
     let row = |node: &NodeView| {
         let usage = overview.usage.nodes.get(&node.name);
         let free: Option<u64> = pools_of(overview, node).map(|pool| pool.free_bytes).sum();
@@ -64,7 +75,7 @@ pub(crate) fn table(overview: &ClusterOverview) -> Markup {
         (format!("host-{}", node.id), cells)
     };
     let headings = ["Name", "State", "VMs", "CPU", "Memory used", "Allocated to VMs", "Pools"];
-    widgets::table(headings, overview.cluster.nodes.iter().map(row), "")
+    widgets::table(headings, nodes.iter().copied().map(row), "No host matches.")
 }
 
 pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[ResourceUsageSample]) -> Markup {
@@ -82,7 +93,7 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Resou
         ("Linux", node.kernel.clone()),
     ];
     let about = property_list(properties.into_iter().chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))));
-    let vms = ctx.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
+    let vms: Vec<_> = ctx.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name).collect();
     html! {
         header.title {
             h1 { small { "Host " } (node.name) } (state(node))
@@ -91,11 +102,11 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Resou
         (tables::active_operations(ctx, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
         (usage_charts::usage(history, node.memory_mib))
         @if !node.witness {
-            (section("vms", "Virtual machines", &html! {}, &tables::vms(&ctx, vms, "No VMs on this host.")))
+            (section("vms", "Virtual machines", &html! {}, &tables::vms(ctx, &vms, "No VMs on this host.")))
             (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools(&ctx, node)))
         }
         (section("about", "About", &html! {}, &about))
-        (tables::last_events(&ctx, |event| event.node.as_ref() == Some(&node.name)))
+        (tables::last_events(ctx))
     }
 }
 

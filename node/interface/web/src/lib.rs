@@ -18,6 +18,7 @@ mod dashboard;
 mod health_summary;
 mod host_pages;
 mod page_layout;
+mod paging;
 mod routes;
 mod tables;
 #[cfg(test)]
@@ -26,47 +27,46 @@ mod usage_charts;
 mod vm_page;
 mod widgets;
 
-use pollux_api::{ResourceUsageSample, UserView};
+use pollux_api::ResourceUsageSample;
 
 pub use cluster_view_model::ClusterOverview;
 use cluster_view_model::PageRenderContext;
 pub use page_layout::sign_in;
 pub use routes::WEB_UI;
 
+/// The usage of a VM or a host in the last hour.
+type History = std::sync::Arc<[ResourceUsageSample]>;
+
 /// One of the pages. Those of a VM and of a host come with its usage in the last hour.
-#[derive(Debug, Clone, Copy)]
-pub enum WebUiPage<'a> {
+#[derive(Debug, Clone)]
+enum WebUiPage {
     /// The whole cluster.
     Home,
-    /// All events that the cluster keeps.
+    /// The events that the cluster keeps.
     Events,
     /// A VM, by its name.
-    Vm(&'a str, &'a [ResourceUsageSample]),
+    Vm(String, History),
     /// A host, by its name.
-    Host(&'a str, &'a [ResourceUsageSample]),
+    Host(String, History),
 }
 
 /// The HTML of the page for a missing object.
 #[derive(Debug)]
-pub struct NotFoundPage(pub String);
+struct NotFoundPage(String);
 
-/// Renders a complete page for a user.
-///
-/// # Errors
-/// No VM or host has that name.
-pub fn render(page: WebUiPage<'_>, overview: &ClusterOverview, user: &UserView) -> Result<String, NotFoundPage> {
-    let ctx = PageRenderContext { overview, user };
+/// Renders a complete page. Fails if no VM or host has that name.
+fn render(page: &WebUiPage, ctx: PageRenderContext<'_>) -> Result<String, NotFoundPage> {
     let missing =
         |kind, name: &str| NotFoundPage(page_layout::wrap(ctx, "Not found", &page_layout::missing(kind, name)));
     match page {
         WebUiPage::Home => Ok(page_layout::wrap(ctx, "Cluster", &dashboard::home(ctx))),
         WebUiPage::Events => Ok(page_layout::wrap(ctx, "Events", &dashboard::events(ctx))),
         WebUiPage::Vm(name, history) => {
-            let found = overview.vm(name).ok_or_else(|| missing("VM", name))?;
+            let found = ctx.overview.vm(name).ok_or_else(|| missing("VM", name))?;
             Ok(page_layout::wrap(ctx, name, &vm_page::page(ctx, found, history)))
         }
         WebUiPage::Host(name, history) => {
-            let found = overview.node(name).ok_or_else(|| missing("host", name))?;
+            let found = ctx.overview.node(name).ok_or_else(|| missing("host", name))?;
             Ok(page_layout::wrap(ctx, name, &host_pages::page(ctx, found, history)))
         }
     }

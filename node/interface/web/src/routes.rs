@@ -1,20 +1,23 @@
 //! The web UI's routes, behind authentication. They are read-only: the UI makes changes through the API.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use axum::{
     Router,
-    extract::{Path, State},
+    extract::{Path, Query, State},
     http::{HeaderMap, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response},
     routing::get,
 };
-use pollux_api::{ApiError, ResourceUsageSample};
+use pollux_api::{ApiError, EventsQuery, ListQuery, ResourceUsageSample};
 use pollux_display::units::now_ms;
-use pollux_http::{ApiBackend, HandlerResult, caller, https::WebUi, read};
+use pollux_http::{ApiBackend, HandlerResult, blocking, caller, https::WebUi, read};
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{ClusterOverview, WebUiPage, assets};
+use crate::{
+    ClusterOverview, History, PageRenderContext, WebUiPage, assets,
+    paging::{PAGE_ROWS, PageQuery},
+};
 
 /// The web UI, for the HTTPS server.
 pub const WEB_UI: WebUi = WebUi { routes, assets_route: FILES, is_page, sign_in, public_file };
@@ -32,15 +35,14 @@ const CSP: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; st
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// The header that marks an open page's background refresh.
 const REFRESH_HEADER: &str = "pollux-renewal";
-/// An overview costs one RPC per VM and volume, and about this many per node. It is cached for at least a second, and
-/// long enough that open pages cause at most `RPCS_PER_S`.
-const RPCS_PER_NODE: usize = 8;
-const RPCS_PER_S: usize = 500;
+/// An overview is cached for a second for each so many nodes, or VMs and volumes, whichever is longer. That limits the
+/// RPCs and the CPU time that open pages cause.
+const NODES_PER_S: usize = 50;
+const OBJECTS_PER_S: usize = 5_000;
+/// The events at the foot of a page.
+const RECENT_EVENTS: NonZeroUsize = NonZeroUsize::new(10).expect("not zero");
 /// Nodes sample their usage at this interval.
 const HISTORY_TTL: Duration = Duration::from_secs(5);
-
-/// The usage of a VM or a host in the last hour.
-type History = Arc<[ResourceUsageSample]>;
 
 struct CachedOverview {
     began: Instant,
@@ -69,8 +71,8 @@ type SharedCache = State<Arc<OverviewCache>>;
 
 fn routes(backend: Arc<dyn ApiBackend>) -> Router {
     Router::new()
-        .route(HOME, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Home, &headers).await))
-        .route(EVENTS, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Events, &headers).await))
+        .route(HOME, get(home))
+        .route(EVENTS, get(events))
         .route(VM, get(vm))
         .route(HOST, get(host))
         .route(FILES, get(async |uri: Uri| assets::lookup(uri.path()).map(file).ok_or(StatusCode::NOT_FOUND)))
@@ -104,29 +106,50 @@ fn html(status: StatusCode, text: String) -> Response {
     (status, headers, text).into_response()
 }
 
-async fn vm(State(cache): SharedCache, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
+async fn home(State(cache): SharedCache, uri: Uri, headers: HeaderMap) -> HandlerResult {
+    cache.show(WebUiPage::Home, &uri, cache.overview(&headers).await?).await
+}
+
+async fn events(State(cache): SharedCache, uri: Uri, headers: HeaderMap) -> HandlerResult {
+    cache.show(WebUiPage::Events, &uri, cache.overview(&headers).await?).await
+}
+
+async fn vm(State(cache): SharedCache, Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("vms/{name}"), cache.backend.vm_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
-    render(WebUiPage::Vm(&name, &hour), &*overview?)
+    cache.show(WebUiPage::Vm(name, hour), &uri, overview?).await
 }
 
-async fn host(State(cache): SharedCache, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
+async fn host(State(cache): SharedCache, Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("hosts/{name}"), cache.backend.node_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
-    render(WebUiPage::Host(&name, &hour), &*overview?)
+    cache.show(WebUiPage::Host(name, hour), &uri, overview?).await
 }
 
-fn render(page: WebUiPage<'_>, overview: &ClusterOverview) -> HandlerResult {
-    let user = caller::current().ok_or_else(|| ApiError::internal("a page was requested without a user"))?;
-    Ok(match crate::render(page, overview, &user) {
-        Ok(text) => html(StatusCode::OK, text),
-        Err(crate::NotFoundPage(text)) => html(StatusCode::NOT_FOUND, text),
-    })
+fn events_of(page: &WebUiPage, query: &PageQuery) -> EventsQuery {
+    let recent = EventsQuery { limit: Some(RECENT_EVENTS), search: Some(query.q.clone()), ..EventsQuery::default() };
+    match page {
+        WebUiPage::Home => recent,
+        WebUiPage::Events => EventsQuery { limit: Some(PAGE_ROWS), before: query.before, ..recent },
+        WebUiPage::Vm(name, _) => EventsQuery { vm: Some(name.clone()), ..recent },
+        WebUiPage::Host(name, _) => EventsQuery { node: Some(name.clone()), ..recent },
+    }
 }
 
 impl OverviewCache {
-    async fn show(&self, page: WebUiPage<'_>, headers: &HeaderMap) -> HandlerResult {
-        render(page, &*self.overview(headers).await?)
+    async fn show(&self, page: WebUiPage, uri: &Uri, overview: Arc<ClusterOverview>) -> HandlerResult {
+        let user = caller::current().ok_or_else(|| ApiError::internal("a page was requested without a user"))?;
+        // A mistyped address shows the first page.
+        let query: PageQuery = Query::try_from_uri(uri).map(|Query(query)| query).unwrap_or_default();
+        // This fails only if the VM or host does not exist, which the page reports.
+        let events = self.backend.events(&events_of(&page, &query)).await.map(|it| it.events).unwrap_or_default();
+        let render = move || {
+            crate::render(&page, PageRenderContext { overview: &overview, user: &user, query: &query, events: &events })
+        };
+        Ok(match blocking(render).await? {
+            Ok(text) => html(StatusCode::OK, text),
+            Err(crate::NotFoundPage(text)) => html(StatusCode::NOT_FOUND, text),
+        })
     }
 
     async fn overview(&self, headers: &HeaderMap) -> Result<Arc<ClusterOverview>, ApiError> {
@@ -165,21 +188,20 @@ impl OverviewCache {
 
     /// It needs no quorum; the cluster's view has the age.
     async fn read_all(&self) -> Result<ClusterOverview, ApiError> {
-        let backend = &self.backend;
-        let (cluster, vms, pools, volumes, snapshots, operations, events, usage, access) = tokio::try_join!(
+        let (backend, all) = (&self.backend, ListQuery::default());
+        let (cluster, vms, pools, volumes, snapshots, operations, usage, access) = tokio::try_join!(
             backend.cluster(),
-            backend.vms(),
+            backend.vms(&all),
             backend.pools(),
-            backend.volumes(),
+            backend.volumes(&all),
             backend.snapshots(),
             backend.operations(),
-            backend.events(None),
             backend.usage(),
             backend.access(),
         )?;
-        let (now, events, ports) = (now_ms(), events.events, access.ports);
-        let rpcs = vms.len() + volumes.len() + cluster.nodes.len() * RPCS_PER_NODE;
-        let ttl_ms = rpcs.div_ceil(RPCS_PER_S) as u64 * 1_000;
-        Ok(ClusterOverview { now, ttl_ms, cluster, vms, pools, volumes, snapshots, operations, events, usage, ports })
+        let seconds =
+            cluster.nodes.len().div_ceil(NODES_PER_S).max((vms.len() + volumes.len()).div_ceil(OBJECTS_PER_S));
+        let (now, ttl_ms, ports) = (now_ms(), seconds.max(1) as u64 * 1_000, access.ports);
+        Ok(ClusterOverview { now, ttl_ms, cluster, vms, pools, volumes, snapshots, operations, usage, ports })
     }
 }

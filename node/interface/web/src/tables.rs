@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 use pollux_api::{
-    Desired, EventView, HealingTaskState, HealingTaskView, OperationKind, OperationView, Protection,
-    VmOwnershipPhaseView, VmRunStateView, VmView,
+    Desired, HealingTaskState, HealingTaskView, OperationKind, OperationView, Protection, VmOwnershipPhaseView,
+    VmRunStateView, VmView,
 };
 use pollux_display::{
     operation,
@@ -14,6 +14,7 @@ use pollux_display::{
 use crate::{
     actions,
     cluster_view_model::{ClusterOverview, PageRenderContext},
+    paging::excerpt,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK},
     widgets::{StatusSeverity, ago, badge, host_link, prose, section, table, vm_link},
 };
@@ -56,7 +57,21 @@ pub(crate) fn vm_protection(overview: &ClusterOverview, vm: &VmView) -> Markup {
     }
 }
 
-pub(crate) fn vms<'a>(overview: &ClusterOverview, vms: impl Iterator<Item = &'a VmView>, none: &str) -> Markup {
+/// The text of a VM that a search examines.
+pub(crate) fn vm_search_text(overview: &ClusterOverview, vm: &VmView) -> String {
+    let state = if overview.is_host_down(vm) { "its host is down".to_owned() } else { state(vm) };
+    let protection = match vm.protection {
+        Protection::None => "not protected",
+        Protection::Lockstep => "lockstep",
+        Protection::Restart => "restart",
+    };
+    let (host, addresses) = (vm.node.as_ref().unwrap_or(&vm.home), vm.addresses.as_deref().unwrap_or_default());
+    format!("{} {state} {host} {protection} {}", vm.name, addresses.join(" "))
+}
+
+/// The requested page of these VMs.
+pub(crate) fn vms(ctx: PageRenderContext<'_>, vms: &[&VmView], none: &str) -> Markup {
+    let (overview, (vms, pager)) = (ctx.overview, ctx.query.page_of(vms));
     let row = |vm: &VmView| {
         let usage = overview.usage.vms.get(&vm.name);
         let reason = Some(status_reason(vm)).filter(|reason| !reason.is_empty() && vm.desired == Desired::Running);
@@ -72,7 +87,8 @@ pub(crate) fn vms<'a>(overview: &ClusterOverview, vms: impl Iterator<Item = &'a 
         ];
         (format!("vm-{}", vm.id), cells)
     };
-    table(["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network"], vms.map(row), none)
+    let headings = ["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network"];
+    html! { (table(headings, vms.iter().copied().map(row), none)) (pager) }
 }
 
 /// The matching unfinished operations, if any.
@@ -82,10 +98,10 @@ pub(crate) fn active_operations(ctx: PageRenderContext<'_>, filter: impl Fn(&Ope
         let cancel = html! { @if !it.cancel { (actions::cancel(it).button(ctx)) } };
         (format!("operation-{}", it.id), [operation_title(it), progress(it), ago(ctx.now, it.started), cancel])
     };
-    let rows: Vec<_> = running.map(row).collect();
-    html! { @if !rows.is_empty() {
-        (section("under-way", "In progress", &html! {}, &table(["Operation", "Progress", "Started", ""], rows, "")))
-    } }
+    let running: Vec<_> = running.collect();
+    let (shown, more) = excerpt(&running, "pollux op list");
+    let rows = table(["Operation", "Progress", "Started", ""], shown.iter().copied().map(row), "");
+    html! { @if !shown.is_empty() { (section("under-way", "In progress", &html! {}, &html! { (rows) (more) })) } }
 }
 
 fn operation_title(it: &OperationView) -> Markup {
@@ -106,8 +122,10 @@ pub(crate) fn pending_healing(overview: &ClusterOverview, filter: impl Fn(&Heali
         let tone = if it.state == HealingTaskState::Blocked { StatusSeverity::Bad } else { StatusSeverity::Busy };
         (format!("healing-{at}"), [html! { (it.what) }, badge(tone, operation::task_state(it)), prose(&it.why)])
     };
-    let rows: Vec<_> = pending.enumerate().map(row).collect();
-    html! { @if !rows.is_empty() { (section("healing", "Self-healing", &html! {}, &table(["Next step", "State", "Why"], rows, ""))) } }
+    let pending: Vec<_> = pending.collect();
+    let (shown, more) = excerpt(&pending, "pollux cluster status");
+    let rows = table(["Next step", "State", "Why"], shown.iter().copied().enumerate().map(row), "");
+    html! { @if !shown.is_empty() { (section("healing", "Self-healing", &html! {}, &html! { (rows) (more) })) } }
 }
 
 fn progress(it: &OperationView) -> Markup {
@@ -124,19 +142,18 @@ fn progress(it: &OperationView) -> Markup {
     }
 }
 
-/// The newest of some events, newest first.
-pub(crate) fn events(overview: &ClusterOverview, limit: usize, filter: impl Fn(&EventView) -> bool) -> Markup {
-    let events: Vec<_> = overview.events.iter().rev().filter(|event| filter(event)).take(limit).collect();
+/// The events of the page, newest first.
+pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
     html! {
-        @if events.is_empty() { p.none { "No recent events." } }
-        ol.events { @for event in events { li id={ "event-" (event.number) } {
-            (ago(overview.now, event.at))
+        @if ctx.events.is_empty() { p.none { "No recent events." } }
+        ol.events { @for event in ctx.events.iter().rev() { li id={ "event-" (event.number) } {
+            (ago(ctx.now, event.at))
             span { (prose(&event.text)) @if let Some(user) = &event.user { " (by " (user) ")" } }
         } } }
     }
 }
 
-/// The section with the last ten of them.
-pub(crate) fn last_events(overview: &ClusterOverview, filter: impl Fn(&EventView) -> bool) -> Markup {
-    section("events", "Events", &html! { a href="/events" { "All events" } }, &events(overview, 10, filter))
+/// The section with them at the foot of a page.
+pub(crate) fn last_events(ctx: PageRenderContext<'_>) -> Markup {
+    section("events", "Events", &html! { a href="/events" { "All events" } }, &events(ctx))
 }

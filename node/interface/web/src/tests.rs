@@ -52,7 +52,6 @@ fn healthy() -> ClusterOverview {
         volumes: Vec::new(),
         snapshots: Vec::new(),
         operations: Vec::new(),
-        events: Vec::new(),
         usage: UsageView::default(),
         ports: Vec::new(),
     }

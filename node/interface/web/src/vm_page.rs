@@ -50,7 +50,7 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceU
             @if vm.screen { (cdroms(ctx, vm)) }
         }
         @if !vm.disks.is_empty() { (snapshot_section(ctx, vm)) }
-        (tables::last_events(&ctx, |event| event.vm.as_ref() == Some(&vm.name)))
+        (tables::last_events(ctx))
     }
 }
 

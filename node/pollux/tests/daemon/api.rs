@@ -7,8 +7,8 @@ use std::{
 };
 
 use pollux_api::{
-    BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, StartVm, StopVm, TakeBack, VmOwnershipPhaseView,
-    VmRunStateView, WAIT_MS_MAX,
+    BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, ListQuery, StartVm, StopVm, TakeBack,
+    VmOwnershipPhaseView, VmRunStateView, WAIT_MS_MAX,
 };
 use pollux_http::client::ResponseStaleness;
 
@@ -188,6 +188,37 @@ fn events_long_poll_from_a_cursor() {
 
     let unknown = cluster.block_on(client.events(Some(next.cursor + 1000), POLL_TIMEOUT)).unwrap_err();
     assert_eq!(unknown.kind, ErrorKind::Conflict, "a cursor of another cluster");
+}
+
+#[test]
+fn lists_are_filtered_and_paged() {
+    let cluster = TestCluster::new(2);
+    cluster.add_pools("main");
+    for (name, node) in [("web-1", "n2"), ("web-2", "n2"), ("db", "n2"), ("web-3", "n1")] {
+        cluster.run(&format!("volume create {name}-data --size 1M --pool {node}:main")).success();
+        cluster.run(&format!("vm create {name} --kernel /boot/vmlinuz --node {node} --wait")).success();
+    }
+    assert_eq!(cluster.names("vm list --node n2 --name WEB"), ["web-1", "web-2"]);
+    assert_eq!(cluster.names("volume list --node n1"), ["web-3-data"]);
+    cluster.run("vm list --node n9").failed(3, &["no node called n9"]);
+
+    let client = cluster.client("n1");
+    let page = |start_after: Option<&str>| {
+        let query =
+            ListQuery { start_after: start_after.map(Into::into), limit: 3.try_into().ok(), ..ListQuery::default() };
+        let vms = cluster.block_on(client.list_vms(&query)).unwrap();
+        assert!(
+            vms.iter().all(|vm| vm.runtime == VmRunStateView::Running),
+            "each node reports all of its VMs: {vms:?}"
+        );
+        vms.into_iter().map(|vm| vm.name).collect::<Vec<_>>()
+    };
+    assert_eq!(page(None), ["db", "web-1", "web-2"]);
+    assert_eq!(page(Some("web-2")), ["web-3"]);
+    assert_response(&cluster.raw("GET /v1/vms?limit=0", ""), 400, &["limit"]);
+
+    let events = cluster.raw("GET /v1/events?vm=db&limit=1", "");
+    assert!(events.matches("\"number\"").count() == 1 && events.contains("\"vm\":\"db\""), "{events}");
 }
 
 #[test]

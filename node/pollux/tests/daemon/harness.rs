@@ -302,7 +302,7 @@ pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
         port: None,
         users: Default::default(),
         cgroup: None,
-        scrub: ScrubSettings { bytes_per_s: 8_000_000, interval: Duration::ZERO },
+        scrub: ScrubSettings { bytes_per_s: 8_000_000, pool_bytes_per_s: 32_000_000, interval: Duration::ZERO },
         stop_guests: Duration::ZERO,
         keep_guests: Duration::ZERO,
         reset_by: None,

@@ -2,7 +2,7 @@
 
 use std::{
     ops::{Deref, DerefMut},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
@@ -23,13 +23,35 @@ const _: () = assert!(TRANSFER_BYTES_MAX.is_power_of_two(), "the largest class h
 #[repr(C, align(4096))]
 struct AlignedBufferPage([u8; PAGE_BYTES]);
 
-/// A pool of buffers. Clones share it.
-#[derive(Clone, Default)]
+/// A pool of buffers. Clones share it. Volumes do not, so that no buffer has the data of another guest.
+#[derive(Clone)]
 pub struct BufferPool(Arc<Mutex<BufferFreeLists>>);
+
+/// All pools of this process.
+static POOLS: Mutex<Vec<Weak<Mutex<BufferFreeLists>>>> = Mutex::new(Vec::new());
+
+impl Default for BufferPool {
+    fn default() -> Self {
+        let (lists, mut pools) = (Arc::default(), POOLS.lock());
+        if pools.len() == pools.capacity() {
+            pools.retain(|pool| pool.strong_count() > 0);
+        }
+        pools.push(Arc::downgrade(&lists));
+        Self(lists)
+    }
+}
+
+/// Frees the buffers of all pools that were not needed since the last call. Blocks.
+pub fn release_idle_buffers() {
+    let pools: Vec<BufferPool> = POOLS.lock().iter().filter_map(Weak::upgrade).map(BufferPool).collect();
+    pools.iter().for_each(BufferPool::release_idle);
+}
 
 #[derive(Default)]
 struct BufferFreeLists {
     classes: [Vec<Vec<AlignedBufferPage>>; CLASSES],
+    /// The smallest length of each list since idle buffers were last released.
+    idle: [usize; CLASSES],
     bytes: usize,
 }
 
@@ -53,6 +75,7 @@ impl BufferPool {
         let cached = {
             let mut cached = self.0.lock();
             let pages = cached.classes[class].pop();
+            cached.idle[class] = cached.idle[class].min(cached.classes[class].len());
             if let Some(pages) = &pages {
                 cached.bytes -= pages.len() * PAGE_BYTES;
             }
@@ -60,6 +83,18 @@ impl BufferPool {
         };
         let pages = cached.unwrap_or_else(|| AlignedBufferPage::new_vec_zeroed(pages).expect("memory for a transfer"));
         IoBuffer { pages, bytes, pool: self.clone() }
+    }
+
+    fn release_idle(&self) {
+        let mut cached = self.0.lock();
+        let (BufferFreeLists { classes, idle, bytes }, mut released) = (&mut *cached, Vec::new());
+        for (list, idle) in classes.iter_mut().zip(idle) {
+            released.extend(list.drain(..*idle));
+            *idle = list.len();
+        }
+        *bytes -= released.iter().map(|pages| pages.len() * PAGE_BYTES).sum::<usize>();
+        // Freeing takes too long for the lock.
+        drop(cached);
     }
 
     fn recycle(&self, pages: Vec<AlignedBufferPage>) {
@@ -124,6 +159,19 @@ mod tests {
 
     fn cached_bytes(buffers: &BufferPool) -> usize {
         buffers.0.lock().bytes
+    }
+
+    #[test]
+    fn buffers_that_were_not_needed_for_a_period_are_freed() {
+        let buffers = BufferPool::default();
+        drop([0; 4].map(|_| buffers.take(1 << 20)));
+        buffers.release_idle();
+        assert_eq!(cached_bytes(&buffers), 4 << 20, "all four were in use");
+        drop(buffers.take(1 << 20));
+        buffers.release_idle();
+        assert_eq!(cached_bytes(&buffers), 1 << 20);
+        buffers.release_idle();
+        assert_eq!(cached_bytes(&buffers), 0);
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub use block_backend::{
     BLOCK_BYTES, BlockBackend, DataOrHoleExtent, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag,
     ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform, poll_idle, read,
 };
-pub use buffer_pool::{BufferPool, IoBuffer};
+pub use buffer_pool::{BufferPool, IoBuffer, release_idle_buffers};
 pub use engine::IoEngineKind;
 pub use faults::{InjectedIoFault, PoolFaultInjector};
 pub use replica::{

@@ -84,8 +84,7 @@ impl NodeStorage {
             self.0.pins.lock().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
         } else {
             // The source is a snapshot, or its guest is paused until this is done.
-            let origin =
-                state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(ReplicaCloneError::Gone)?;
+            let origin = state.volume_of_replica(source).ok_or(ReplicaCloneError::Gone)?;
             location.pool.point_in_time(&replica_name(origin.id, source))?
         };
         let is_known = || self.state().volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(&replica));

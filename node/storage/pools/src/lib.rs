@@ -33,6 +33,7 @@ mod takeover_rollback;
 mod usage;
 mod verify_replicas;
 mod volume_connector;
+mod volume_watch;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -47,10 +48,11 @@ use pollux_agent::{IdGenerator, WallClock, hypervisor_traits::VolumeProvider};
 use pollux_disk::{InjectedIoFault, IoEngineKind};
 use pollux_link::{QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::MirrorLimits;
-use pollux_raft::{AppliedState as Applied, Consensus};
+use pollux_raft::Consensus;
 use pollux_replication::{BandwidthBudget, ReplicatedGuestError};
 use pollux_state::{
     ClusterState,
+    changes::Baseline,
     id::{Generation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
 };
 use pollux_volume::{
@@ -60,8 +62,12 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    compare_locks::ReplicaCompareLocks, local_pools::LocalPools, scrub::ScrubTracker, usage::ReflinkSharedSpace,
+    compare_locks::ReplicaCompareLocks,
+    local_pools::LocalPools,
+    scrub::ScrubTracker,
+    usage::ReflinkSharedSpace,
     volume_connector::VolumeConnector,
+    volume_watch::{VolumeWatch, VolumeWatchers},
 };
 
 pub use block_device_pools::PoolDeviceError;
@@ -85,6 +91,8 @@ const EPOCH_MS: u64 = 50;
 
 /// Maximum time to wait until this node has applied an entry that somebody else knows, in milliseconds.
 const CATCH_UP_MS_MAX: u64 = 2_000;
+/// Interval at which idle volumes are checked for work, whether or not the state has changed.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time to close the pools, in milliseconds.
 const CLOSE_MS_MAX: u64 = 5_000;
 
@@ -116,6 +124,7 @@ struct NodeStorageInner {
     scrubs: ScrubTracker,
     /// Asks for all replicas to be checked, because a pool has lost some.
     recheck: tokio::sync::Notify,
+    watchers: VolumeWatchers,
     tasks: TaskTracker,
     cancel: CancellationToken,
 }
@@ -180,12 +189,14 @@ impl NodeStorage {
             compare_locks: ReplicaCompareLocks::default(),
             scrubs: ScrubTracker::new(scrub, wall),
             recheck: tokio::sync::Notify::new(),
+            watchers: VolumeWatchers::default(),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         };
         let volumes = Self(Arc::new(inner));
         volumes.spawn(volumes.clone().reconcile());
-        volumes.spawn(volumes.clone().maintain_idle_volumes());
+        volumes.spawn(volumes.clone().follow_state());
+        volumes.spawn(release_idle_buffers());
         volumes
     }
 
@@ -244,6 +255,35 @@ impl NodeStorage {
 
     fn state(&self) -> Arc<ClusterState> {
         self.0.consensus.watch().borrow().state.clone()
+    }
+
+    fn watch_volume(&self, volume: VolumeId) -> VolumeWatch {
+        self.0.watchers.subscribe(volume, self.0.consensus.watch())
+    }
+
+    /// Passes each change of the state on to the volumes that it affects.
+    async fn follow_state(self) {
+        let (mut applied, mut baseline, mut down) = (self.0.consensus.watch(), Baseline::default(), BTreeSet::new());
+        // The time for which an old replica is kept may end without an entry.
+        let mut review_at = Instant::now();
+        loop {
+            let state = applied.borrow_and_update().state.clone();
+            for id in state.affected_since(&baseline).volumes {
+                self.0.watchers.notify(id);
+                match state.volumes.get(&id) {
+                    Some(volume) => self.maintain_if_idle(&state, volume),
+                    None => self.0.scrubs.forget(id),
+                }
+            }
+            if review_at <= Instant::now() || down != state.availability.down {
+                state.volumes_on(self.0.me.node).for_each(|volume| self.maintain_if_idle(&state, volume));
+                (review_at, down) = (Instant::now() + REVIEW_INTERVAL, state.availability.down.clone());
+            }
+            baseline = state.baseline();
+            if let Ok(Err(_)) = tokio::time::timeout_at(review_at, applied.changed()).await {
+                return;
+            }
+        }
     }
 
     /// Waits until the applied state satisfies `condition`, since somebody else may have learnt of an entry before this
@@ -307,11 +347,11 @@ impl NodeStorage {
     /// exists.
     fn watch_set(&self, volume: VolumeId, generation: Generation, now: InSyncSet) -> watch::Receiver<InSyncSet> {
         let (send, set) = watch::channel(now);
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.watch_volume(volume);
         let volumes = self.clone();
         self.spawn(async move {
             loop {
-                let state = applied.borrow_and_update().state.clone();
+                let state = applied.state();
                 // Another writer has taken over: requests of the old generation will be refused.
                 let Some(it) = state.volumes.get(&volume).filter(|it| it.generation == generation) else { return };
                 let (mut retiring, mut left) = storage_migration::retiring_replicas(&state, it, volumes.0.wall.now());
@@ -321,7 +361,7 @@ impl NodeStorage {
                 let seen = InSyncSet { retiring, ..in_sync_set(it) };
                 send.send_if_modified(|set| std::mem::replace(set, seen) != *set);
                 tokio::select! {
-                    running = wait_for_change(&mut applied, left) => if !running { return },
+                    running = applied.changed(state, left) => if !running { return },
                     () = send.closed() => return,
                 }
             }
@@ -335,14 +375,6 @@ impl NodeStorage {
         let node = state.node_of_replica(it, replica);
         let another = it.set.iter().any(|other| *other != replica && state.node_of_replica(it, *other) == node);
         another && self.status(it.id).is_some_and(|status| status.rollback_replicas.contains(&replica))
-    }
-}
-
-/// Waits at most `within` for the applied state to change. `false`: it never will again.
-async fn wait_for_change(applied: &mut watch::Receiver<Applied>, within: Option<Duration>) -> bool {
-    match within {
-        Some(within) => tokio::time::timeout(within, applied.changed()).await.unwrap_or(Ok(())).is_ok(),
-        None => applied.changed().await.is_ok(),
     }
 }
 
@@ -407,6 +439,16 @@ impl VolumeProvider for NodeStorage {
 
 fn not_found(volume: VolumeId) -> ReplicatedGuestError {
     ReplicatedGuestError(format!("{volume} is no longer in the cluster"))
+}
+
+/// Returns the buffers of volumes that are no longer busy to the host.
+async fn release_idle_buffers() {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        // It fails only at shutdown.
+        let _ = tokio::task::spawn_blocking(pollux_disk::release_idle_buffers).await;
+    }
 }
 
 #[cfg(test)]

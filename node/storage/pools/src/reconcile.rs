@@ -2,19 +2,29 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use pollux_disk::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
+    changes::Baseline,
     id::{PoolId, ReplicaId, VolumeId},
+    volume::Volume,
 };
 use pollux_volume::LocalReplicaOpenParams;
+use tokio::time::{Instant, sleep_until};
 
-use super::{NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, replica_name, wait_for_change};
+use super::{NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, replica_name};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 10_000;
 /// Maximum time to open a pool, in milliseconds. After that, it counts as unusable.
 const OPENING_MS_MAX: u64 = 10_000;
+/// Replicas that are created or checked at the same time.
+const CONCURRENCY: usize = 8;
+
+/// The failures that were reported, so that the log gets each of them once.
+type ReportedFailures = Mutex<BTreeSet<(ReplicaId, String)>>;
 
 /// A failed operation on a pool of this node.
 #[derive(Debug, thiserror::Error)]
@@ -57,91 +67,100 @@ struct DesiredReplica {
 }
 
 impl NodeStorage {
-    /// Reconciles the pools after every state change.
+    /// Reconciles the replicas that entries change. All are checked at the start, when the pools change, and until a
+    /// failed step succeeds.
     pub(super) async fn reconcile(self) {
         let (mut applied, mut opened) = (self.0.consensus.watch(), self.0.pools.watch());
-        // The reported failures, so that the log gets each of them once.
-        let mut reported: BTreeSet<(ReplicaId, String)> = BTreeSet::new();
-        let mut seen = None;
+        let (reported, mut baseline, mut pools) = (ReportedFailures::default(), Baseline::default(), BTreeSet::new());
+        let (mut check_all, mut retry_at) = (true, None::<Instant>);
         // Cloning may take minutes, so each clone has a task of its own.
         let (mut cloning, mut clones) = (BTreeSet::new(), tokio::task::JoinSet::new());
         loop {
             opened.mark_unchanged();
             let state = applied.borrow_and_update().state.clone();
-            let desired = self.desired_replicas(&state);
-            let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
-            let replicas = desired.iter().map(|it| (it.replica, it.size, it.created, it.failed));
-            let now = (ours.map(|pool| pool.id).collect::<Vec<PoolId>>(), replicas.collect::<Vec<_>>());
-            // Most decisions are about something else.
-            let mut converged = true;
-            if seen.as_ref() != Some(&now) {
-                // New replicas first: somebody waits for them.
-                let (new, old): (Vec<_>, Vec<_>) = desired.iter().partition(|it| !it.created);
-                cloning.retain(|replica| new.iter().any(|it| it.replica == *replica));
-                for it in &new {
-                    if it.clone_of.is_none() || it.location.is_none() {
-                        converged &= self.reconcile_replica(it, &mut reported).await;
-                    } else if cloning.insert(it.replica) {
-                        clones.spawn(self.clone().reconcile_clone(it.replica));
-                    }
-                }
-                if !new.is_empty() && applied.has_changed().unwrap_or(false) {
-                    continue;
-                }
-                for it in old {
-                    converged &= self.reconcile_replica(it, &mut reported).await;
-                }
+            if state.hosts_changed_since(&baseline) {
+                let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node).map(|pool| pool.id);
+                check_all |= std::mem::replace(&mut pools, ours.collect()) != pools;
+            }
+            let (changed, has_removed) = local_changes(&state, &baseline, &pools);
+            baseline = state.baseline();
+            check_all |= retry_at.is_some() && (has_removed || !changed.is_empty());
+            let volumes = if check_all { state.volumes_on(self.0.me.node).collect() } else { changed };
+            let desired = volumes.into_iter().flat_map(|volume| self.desired_replicas(&state, volume));
+            // New replicas first: somebody waits for them.
+            let (new, old): (Vec<_>, Vec<_>) = desired.partition(|it| !it.created);
+            let (cloned, empty): (Vec<_>, Vec<_>) =
+                new.into_iter().partition(|it| it.clone_of.is_some() && it.location.is_some());
+            for it in cloned.iter().filter(|it| cloning.insert(it.replica)) {
+                clones.spawn(self.clone().reconcile_clone(it.replica));
+            }
+            let mut converged = self.reconcile_all(empty, &reported).await & self.reconcile_all(old, &reported).await;
+            if check_all || has_removed {
                 converged &= self.remove_unwanted(&state).await;
+            }
+            if std::mem::take(&mut check_all) {
                 self.close_stale_pools(&state).await;
-                seen = converged.then_some(now);
+                cloning.retain(|id| state.volume_of_replica(*id).is_some_and(|it| !it.replicas[id].made));
+                retry_at = None;
+            }
+            if !converged {
+                retry_at = Some(Instant::now() + Duration::from_millis(RETRY_MS));
             }
             tokio::select! {
-                running = wait_for_change(&mut applied, (!converged).then_some(Duration::from_millis(RETRY_MS))) => if !running { return },
+                running = applied.changed() => if running.is_err() { return },
+                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => check_all = true,
                 // The sender is part of `self`, so it exists as long as this loop.
-                _ = opened.changed(), if !converged => {}
+                _ = opened.changed(), if retry_at.is_some() => check_all = true,
                 // Its volume may have been deleted meanwhile.
-                Some(_) = clones.join_next() => seen = None,
-                () = self.0.recheck.notified() => seen = None,
+                Some(_) = clones.join_next() => check_all = true,
+                () = self.0.recheck.notified() => check_all = true,
             }
         }
     }
 
+    /// True if all of these replicas match the log.
+    async fn reconcile_all(&self, replicas: Vec<DesiredReplica>, reported: &ReportedFailures) -> bool {
+        let steps: Vec<_> = replicas.iter().map(|it| self.reconcile_replica(it, reported)).collect();
+        stream::iter(steps).buffer_unordered(CONCURRENCY).fold(true, async |all, done| all && done).await
+    }
+
     /// Tries to make a clone until it exists, or is not wanted any more.
     async fn reconcile_clone(self, replica: ReplicaId) {
-        let mut reported = BTreeSet::new();
-        while let Some(it) =
-            self.desired_replicas(&self.state()).into_iter().find(|it| it.replica == replica && !it.created)
-        {
-            if self.reconcile_replica(&it, &mut reported).await {
+        let reported = ReportedFailures::default();
+        let desired = |state: &ClusterState| {
+            let of_volume = self.desired_replicas(state, state.volume_of_replica(replica)?);
+            of_volume.into_iter().find(|it| it.replica == replica && !it.created)
+        };
+        while let Some(it) = desired(&self.state()) {
+            if self.reconcile_replica(&it, &reported).await {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
         }
     }
 
-    fn desired_replicas(&self, state: &ClusterState) -> Vec<DesiredReplica> {
+    /// The replicas of a volume on this node.
+    fn desired_replicas(&self, state: &ClusterState, volume: &Volume) -> Vec<DesiredReplica> {
         let mut desired = Vec::new();
-        for volume in state.volumes.values() {
-            for (id, replica) in &volume.replicas {
-                let pool = state.pools.get(&replica.pool).filter(|pool| pool.node == self.0.me.node);
-                let Some(pool) = pool else { continue };
-                let name = replica_name(volume.id, *id);
-                let location = match self.0.pools.try_get(pool) {
-                    Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.0.engine, rewind: None })),
-                    Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
-                    Err(error) => Some(Err(error)),
-                };
-                let (size, created, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
-                let clone_of = replica.copies.filter(|_| !created);
-                let (volume, replica) = (volume.id, *id);
-                desired.push(DesiredReplica { volume, replica, size, clone_of, created, failed, location });
-            }
+        for (id, replica) in &volume.replicas {
+            let pool = state.pools.get(&replica.pool).filter(|pool| pool.node == self.0.me.node);
+            let Some(pool) = pool else { continue };
+            let name = replica_name(volume.id, *id);
+            let location = match self.0.pools.try_get(pool) {
+                Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.0.engine, rewind: None })),
+                Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
+                Err(error) => Some(Err(error)),
+            };
+            let (size, created, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
+            let clone_of = replica.copies.filter(|_| !created);
+            let (volume, replica) = (volume.id, *id);
+            desired.push(DesiredReplica { volume, replica, size, clone_of, created, failed, location });
         }
         desired
     }
 
     /// Makes a replica match the log. `false`: that is not possible now, but may be later.
-    async fn reconcile_replica(&self, desired: &DesiredReplica, reported: &mut BTreeSet<(ReplicaId, String)>) -> bool {
+    async fn reconcile_replica(&self, desired: &DesiredReplica, reported: &ReportedFailures) -> bool {
         let DesiredReplica { volume, replica, size, clone_of, created, failed, location } = desired.clone();
         let Some(location) = location else { return false };
         let done = match location {
@@ -161,7 +180,7 @@ impl NodeStorage {
             Ok(()) => {
                 let what = if created { "a replica can be used again" } else { "a replica was created" };
                 tracing::info!(%volume, %replica, size, "{what}");
-                reported.retain(|(of, _)| *of != replica);
+                reported.lock().retain(|(of, _)| *of != replica);
                 let outcome = self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await;
                 matches!(outcome, ApplyOutcome::Done)
             }
@@ -172,7 +191,8 @@ impl NodeStorage {
                     // Its open files still take writes, which would count as redundancy.
                     self.0.registry.end_session(replica, "its files were deleted").await;
                 }
-                if reported.insert((replica, reason.clone())) {
+                let is_new = reported.lock().insert((replica, reason.clone()));
+                if is_new {
                     self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;
                 }
                 false
@@ -225,8 +245,7 @@ impl NodeStorage {
             };
             for name in found.into_iter().map(|found| found.name) {
                 let Some(replica) = parse_replica_name(&name) else { continue };
-                let known = state.volumes.values().any(|volume| volume.replicas.contains_key(&replica));
-                if known || !state.has_issued(replica) {
+                if state.volume_of_replica(replica).is_some() || !state.has_issued(replica) {
                     continue;
                 }
                 self.0.registry.end_session(replica, "the replica was removed").await;
@@ -242,6 +261,23 @@ impl NodeStorage {
         }
         converged
     }
+}
+
+/// The volumes whose replicas in `pools` need attention after the changes since `earlier`, and whether any was removed.
+fn local_changes<'a>(state: &'a ClusterState, earlier: &Baseline, pools: &BTreeSet<PoolId>) -> (Vec<&'a Volume>, bool) {
+    let local = |volume: Option<&Volume>| -> Vec<_> {
+        let replicas =
+            volume.into_iter().flat_map(|volume| volume.replicas.iter().map(|it| (it, volume.stored_bytes())));
+        let replicas = replicas.filter(|((_, replica), _)| pools.contains(&replica.pool));
+        replicas.map(|((id, replica), size)| (*id, size, replica.made, replica.failed.is_some())).collect()
+    };
+    let (mut changed, mut has_removed) = (Vec::new(), false);
+    for (id, versions) in state.volumes_changed_since(earlier) {
+        let [then, now] = versions.map(local);
+        has_removed |= then.iter().any(|(old, ..)| now.iter().all(|(id, ..)| id != old));
+        changed.extend(state.volumes.get(&id).filter(|_| then != now));
+    }
+    (changed, has_removed)
 }
 
 /// Creates a replica. An existing one was created by an earlier incarnation, which exited before it could report that.

@@ -4,13 +4,16 @@
 //! The writer compares one small part at a time, and only while there is no other comparison and all replicas are in
 //! sync. The scrub repairs nothing: it cannot know which of two replicas is right, but an operator may
 //! (docs/storage.md).
+//!
+//! The volumes in a pool share one rate, although their writers are on many nodes. Each writer computes its share from the
+//! cluster state, by size, so that all passes take equally long.
 
 use std::{collections::HashMap, ops::Range, time::Duration};
 
 use parking_lot::Mutex;
 use pollux_agent::WallClock;
 use pollux_state::{
-    UnixMs,
+    ClusterState, UnixMs,
     id::{Generation, VolumeId},
     volume::{StorageMigrationStage, Volume},
 };
@@ -18,8 +21,11 @@ use pollux_volume::{ReplicaComparison, VolumeHandle};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{NodeStorage, compare_locks::ReplicaComparePurpose, wait_for_change};
+use super::{NodeStorage, compare_locks::ReplicaComparePurpose};
 
+/// Progress is lost when a volume's daemon or host changes. So that its end is scrubbed too, a first pass that would take
+/// longer than this many seconds begins at a random offset.
+const LONG_PASS_S: u64 = 24 * 3_600;
 /// Length of a part, in bytes: a disk reads it within a few milliseconds.
 const PART_BYTES: u64 = 1 << 20;
 /// Delay before the first scrub of a volume of which this daemon knows no comparison, in milliseconds: a cluster that
@@ -33,8 +39,23 @@ const RETRY_MS: u64 = 10_000;
 pub struct ScrubSettings {
     /// Rate for each volume, in bytes per second.
     pub bytes_per_s: u64,
+    /// Rate for all volumes in one pool together, in bytes per second.
+    pub pool_bytes_per_s: u64,
     /// Time from the end of one pass to the beginning of the next. Zero: nothing is scrubbed.
     pub interval: Duration,
+}
+
+impl ScrubSettings {
+    /// These settings, with the rate that `volume` may use now.
+    fn for_volume(self, state: &ClusterState, volume: &Volume) -> Self {
+        let is_scrubbed = |it: &&Volume| it.set.len() > 1 && state.writer(it).is_some();
+        let share = |pool| {
+            let total: u128 = state.volumes_in(pool).filter(is_scrubbed).map(|it| u128::from(it.size)).sum();
+            u64::try_from(u128::from(self.pool_bytes_per_s) * u128::from(volume.size) / total.max(1))
+                .unwrap_or(u64::MAX)
+        };
+        Self { bytes_per_s: volume.replicas.values().map(|it| share(it.pool)).fold(self.bytes_per_s, u64::min), ..self }
+    }
 }
 
 /// The progress of a volume's scrub. Times are in milliseconds since the daemon began. Pure.
@@ -44,6 +65,10 @@ struct ScrubPass {
     due: u64,
     /// The end of the part that this pass has compared, in bytes.
     reached: u64,
+    /// A random number, until this daemon has compared the first part.
+    lot: Option<u64>,
+    /// True if this pass has skipped ahead, so that a whole one follows at once.
+    has_skipped: bool,
 }
 
 /// The next step of a scrub.
@@ -57,8 +82,8 @@ enum ScrubStep {
 
 impl ScrubPass {
     fn new(now: u64, settings: ScrubSettings) -> Self {
-        let Self { due, reached } = Self::after(now, settings);
-        Self { due: due.min(now.saturating_add(INITIAL_DELAY_MS)), reached }
+        let pass = Self::after(now, settings);
+        Self { due: pass.due.min(now.saturating_add(INITIAL_DELAY_MS)), ..pass }
     }
 
     fn next(&self, now: u64, size: u64) -> ScrubStep {
@@ -71,11 +96,14 @@ impl ScrubPass {
 
     /// Records that a part was compared, between the times `started` and `now`. `true`: that was the last part.
     fn advance(&mut self, part: &Range<u64>, started: u64, now: u64, size: u64, settings: ScrubSettings) -> bool {
-        if part.end >= size {
+        if part.end >= size && !self.has_skipped {
             *self = Self::after(now, settings);
             return true;
         }
-        self.reached = part.end;
+        (self.reached, self.has_skipped) = if part.end >= size { (0, false) } else { (part.end, self.has_skipped) };
+        if let Some(lot) = self.lot.take().filter(|_| size / settings.bytes_per_s.max(1) > LONG_PASS_S) {
+            (self.reached, self.has_skipped) = (part.end.max(lot % size / PART_BYTES * PART_BYTES), true);
+        }
         // The delay counts from the beginning of the part, so that the duration of the comparison is not added to it. A
         // pass that is late does not catch up.
         let bytes = u128::from(part.end - part.start);
@@ -87,7 +115,7 @@ impl ScrubPass {
     /// The state after a pass that ended at `now`.
     fn after(now: u64, settings: ScrubSettings) -> Self {
         let interval = u64::try_from(settings.interval.as_millis()).unwrap_or(u64::MAX);
-        Self { due: now.saturating_add(interval), reached: 0 }
+        Self { due: now.saturating_add(interval), reached: 0, lot: None, has_skipped: false }
     }
 }
 
@@ -152,27 +180,39 @@ impl ScrubTracker {
         Self { settings, wall, started_at: Instant::now(), all: Mutex::default() }
     }
 
+    /// Drops the progress of a volume that was deleted.
+    pub(super) fn forget(&self, id: VolumeId) {
+        self.all.lock().remove(&id);
+    }
+
     fn now(&self) -> u64 {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrubProgress) -> T) -> T {
-        let pass = ScrubPass::new(self.now(), self.settings);
+        let pass = ScrubPass { lot: Some(rand::random()), ..ScrubPass::new(self.now(), self.settings) };
         let fresh = VolumeScrubProgress { pass, found: ReplicaComparison::default(), summary: None };
         change(self.all.lock().entry(id).or_insert(fresh))
     }
 
     /// Records that a part was compared. Returns whether replicas differ there, and whether it was the last part.
-    fn record_part(&self, it: &Volume, part: &Range<u64>, started: u64, found: ReplicaComparison) -> (bool, bool) {
-        let now = self.now();
+    fn record_part(
+        &self,
+        state: &ClusterState,
+        it: &Volume,
+        part: &Range<u64>,
+        started: u64,
+        found: ReplicaComparison,
+    ) -> (bool, bool) {
+        let (now, settings) = (self.now(), self.settings.for_volume(state, it));
         self.update(it.id, |scrub| {
             let mismatch = !found.mismatches.is_empty();
             scrub.found.merge(found);
-            let finished = scrub.pass.advance(part, started, now, it.stored_bytes(), self.settings);
+            let finished = scrub.pass.advance(part, started, now, it.stored_bytes(), settings);
             if mismatch || finished {
                 scrub.summary = Some(ReplicaComparisonSummary::new(&scrub.found, "scrub", finished, self.wall.now()));
             }
-            if finished {
+            if scrub.pass.reached == 0 {
                 scrub.found = ReplicaComparison::default();
             }
             (mismatch, finished)
@@ -200,10 +240,9 @@ impl NodeStorage {
         if scrubs.settings.interval.is_zero() {
             return;
         }
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.watch_volume(id);
         loop {
-            let state = applied.borrow_and_update().state.clone();
-            scrubs.all.lock().retain(|id, _| state.volumes.contains_key(id));
+            let state = applied.state();
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
             if !handle.is_in_use() {
                 return;
@@ -214,7 +253,7 @@ impl NodeStorage {
                 ScrubStep::Compare(part) if self.scrub_part(it, &part, &handle).await => 0,
                 ScrubStep::Compare(_) => RETRY_MS,
             };
-            if wait > 0 && !wait_for_change(&mut applied, Some(Duration::from_millis(wait))).await {
+            if wait > 0 && !applied.changed(state, Some(Duration::from_millis(wait))).await {
                 return;
             }
         }
@@ -234,7 +273,7 @@ impl NodeStorage {
         let differs: Vec<String> = found.mismatches.keys().map(|id| self.state().replica_location(it, *id)).collect();
         let mut so_far = self.0.scrubs.update(it.id, |scrub| scrub.found.clone());
         so_far.merge(found.clone());
-        let (mismatch, finished) = self.0.scrubs.record_part(it, part, started, found);
+        let (mismatch, finished) = self.0.scrubs.record_part(&self.state(), it, part, started, found);
         if mismatch || finished {
             self.report_comparison(it, &so_far, finished).await;
         }
@@ -251,12 +290,56 @@ impl NodeStorage {
 
 #[cfg(test)]
 mod tests {
+    use pollux_state::{
+        id::{Incarnation, NodeId, Owner},
+        volume::{OfflineVolumeHold, VolumeHoldPurpose},
+    };
+
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    const SETTINGS: ScrubSettings = ScrubSettings { bytes_per_s: 4 * MIB, interval: Duration::from_secs(1_000) };
+    const SETTINGS: ScrubSettings =
+        ScrubSettings { bytes_per_s: 4 * MIB, pool_bytes_per_s: 16 * MIB, interval: Duration::from_secs(1_000) };
 
     const WEEKLY: ScrubSettings = ScrubSettings { interval: Duration::from_secs(7 * 24 * 3600), ..SETTINGS };
+
+    #[test]
+    fn volumes_in_use_share_the_rate_of_their_pool_by_size() {
+        let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
+        let mut state = ClusterState::default();
+        let mut add = |id, pools: [u64; 2], gib: u64, is_used: bool| {
+            let holder = is_used.then_some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Export, since: 0 });
+            let volume =
+                Volume { id: VolumeId(id), size: gib << 30, holder, ..pollux_fixtures::state::volume(&pools, &pools) };
+            state.volumes.insert(volume.id, volume);
+        };
+        (1..=6).for_each(|id| add(id, [1, 2], 1, true));
+        add(7, [1, 3], 2, true);
+        add(8, [1, 3], 100, false);
+        add(9, [4, 5], 1, true);
+
+        let rate = |id| SETTINGS.for_volume(&state, &state.volumes[&VolumeId(id)]).bytes_per_s / MIB;
+        assert_eq!([1, 7].map(rate), [2, 4], "pool 1 has 8 GiB in use, and 16 MiB/s");
+        assert_eq!(rate(9), 4, "no volume exceeds its own rate");
+    }
+
+    #[test]
+    fn only_a_long_first_pass_skips_ahead_and_a_whole_one_follows() {
+        let offsets = |bytes_per_s| {
+            let settings = ScrubSettings { bytes_per_s, ..SETTINGS };
+            let (mut pass, mut offsets) =
+                (ScrubPass { lot: Some(6 * MIB + 5), ..ScrubPass::new(0, settings) }, Vec::new());
+            while let ScrubStep::Compare(part) = pass.next(pass.due, 4 * MIB) {
+                offsets.push(part.start / MIB);
+                if pass.advance(&part, 0, 0, 4 * MIB, settings) {
+                    break;
+                }
+            }
+            offsets
+        };
+        assert_eq!(offsets(MIB), [0, 1, 2, 3]);
+        assert_eq!(offsets(1), [0, 2, 3, 0, 1, 2, 3]);
+    }
 
     /// All parts that are compared until `end`, with the time at which each begins. Each takes `took` milliseconds.
     fn simulate(pass: &mut ScrubPass, size: u64, took: u64, end: u64) -> Vec<(u64, Range<u64>)> {
@@ -302,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_volume_that_grew_meanwhile_is_compared_to_its_new_end() {
-        let mut pass = ScrubPass { due: 0, reached: 4 * MIB };
+        let mut pass = ScrubPass { due: 0, reached: 4 * MIB, lot: None, has_skipped: false };
         assert_eq!(pass.next(0, 5 * MIB), ScrubStep::Compare(4 * MIB..5 * MIB));
         assert!(!pass.advance(&(4 * MIB..5 * MIB), 0, 1, 6 * MIB, SETTINGS));
         assert_eq!(pass.next(1_000, 6 * MIB), ScrubStep::Compare(5 * MIB..6 * MIB));

@@ -19,7 +19,7 @@ use pollux_state::{
 use pollux_volume::{ReplicaComparison, VolumeHandle, VolumeHandover};
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::ROUNDS_MAX, wait_for_change};
+use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::ROUNDS_MAX};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 2_000;
@@ -170,13 +170,13 @@ fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
 impl NodeStorage {
     /// Drives the storage migration of a volume that is in use here under `generation`.
     pub(super) async fn drive_migration(self, id: VolumeId, generation: Generation, handle: VolumeHandle) {
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.watch_volume(id);
         let mut compared: Option<(OpId, u64)> = None;
         let mut early: Option<ComparisonBehindCopy> = None;
         let (mut limited, mut was_rebuilding) = (None, false);
         let (mut finish, mut progress) = (VolumeMoveFinishDedup::default(), VolumeCopyStallDetector::default());
         loop {
-            let state = applied.borrow_and_update().state.clone();
+            let state = applied.state();
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
             let mut retry_in = None;
             let limit = it.moving.and_then(|moving| bandwidth(&state, moving));
@@ -223,7 +223,7 @@ impl NodeStorage {
                 }
                 _ => {}
             }
-            if !handle.is_in_use() || !wait_for_change(&mut applied, retry_in).await {
+            if !handle.is_in_use() || !applied.changed(state, retry_in).await {
                 return;
             }
         }
@@ -309,31 +309,20 @@ impl NodeStorage {
         let _ = applied.wait_for(|view| !is_unchanged(&view.state, it)).await;
     }
 
-    /// Holds volumes without a living writer for as long as something is to be copied or compared.
-    pub(super) async fn maintain_idle_volumes(self) {
-        let mut applied = self.0.consensus.watch();
-        loop {
-            let (state, now) = (applied.borrow_and_update().state.clone(), self.0.wall.now());
-            for it in state.volumes.values() {
-                let here = state.idle_volume_maintainer(it) == Some(self.0.me.node);
-                let wanted = here
-                    && state.is_unattended(it)
-                    && it.pending_replicas().next().is_none()
-                    && needs_writer(&state, it, now);
-                if wanted && self.0.maintained.lock().insert(it.id) {
-                    let (this, id) = (self.clone(), it.id);
-                    self.spawn(async move {
-                        this.maintain_volume(id).await;
-                        // A volume that cannot be held is not tried again with each entry of the log.
-                        tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
-                        this.0.maintained.lock().remove(&id);
-                    });
-                }
-            }
-            // The time for which an old replica is kept may end without an entry.
-            if !wait_for_change(&mut applied, Some(Duration::from_millis(RETRY_MS))).await {
-                return;
-            }
+    /// Holds a volume without a living writer for as long as something is to be copied or compared.
+    pub(super) fn maintain_if_idle(&self, state: &ClusterState, it: &Volume) {
+        let wanted = needs_writer(state, it, self.0.wall.now())
+            && state.idle_volume_maintainer(it) == Some(self.0.me.node)
+            && state.is_unattended(it)
+            && it.pending_replicas().next().is_none();
+        if wanted && self.0.maintained.lock().insert(it.id) {
+            let (this, id) = (self.clone(), it.id);
+            self.spawn(async move {
+                this.maintain_volume(id).await;
+                // A volume that cannot be held is not tried again with each entry of the log.
+                tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+                this.0.maintained.lock().remove(&id);
+            });
         }
     }
 
@@ -346,13 +335,13 @@ impl NodeStorage {
             }
         };
         let generation = held.generation();
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.watch_volume(id);
         let done = async {
             loop {
-                let state = applied.borrow_and_update().state.clone();
+                let state = applied.state();
                 let held = state.volumes.get(&id).filter(|it| it.generation == generation);
                 if held.is_none_or(|it| !needs_writer(&state, it, self.0.wall.now()))
-                    || applied.changed().await.is_err()
+                    || !applied.changed(state, None).await
                 {
                     return;
                 }
@@ -435,7 +424,8 @@ mod tests {
         assert!(secondary_replicas(&state, &it, NodeId(3), NOW).is_empty());
 
         // Its user wanted the old one to be kept for a while.
-        for operation in state.operations.values_mut() {
+        for id in state.operations.clone().keys() {
+            let operation = state.operations.get_mut(id).expect("it is there");
             let OperationKind::MoveVolume { keep_ms, .. } = &mut operation.kind else {
                 panic!("it is a storage migration")
             };

@@ -103,12 +103,11 @@ impl NodeStorage {
     async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, PoolOperationError> {
         let (this, id) = (self.clone(), pool.id);
         let is_clone_here = |replica: &pollux_state::volume::Replica| replica.pool == id && replica.copies.is_some();
-        let has_clones = self.state().volumes.values().any(|volume| volume.replicas.values().any(is_clone_here));
+        let has_clones = self.state().volumes_in(id).any(|volume| volume.replicas.values().any(is_clone_here));
         let is_expected = |it: &pollux_state::volume::Replica| it.pool == id && it.is_healthy();
         let expected: Vec<ReplicaId> = self
             .state()
-            .volumes
-            .values()
+            .volumes_in(id)
             .flat_map(|volume| &volume.replicas)
             .filter(|(_, it)| is_expected(it))
             .map(|(id, _)| *id)

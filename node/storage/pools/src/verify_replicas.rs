@@ -18,7 +18,7 @@ use pollux_state::{
 };
 use pollux_volume::{ReplicaComparison, VolumeHandle};
 
-use super::{NodeStorage, VolumeHoldError, compare_locks::ReplicaComparePurpose, wait_for_change};
+use super::{NodeStorage, VolumeHoldError, compare_locks::ReplicaComparePurpose};
 
 /// Maximum number of rounds in a comparison: pieces that could not be read, or not in time, are compared again.
 pub(super) const ROUNDS_MAX: u32 = 10;
@@ -137,9 +137,9 @@ impl NodeStorage {
         on_progress: impl Fn(VolumeVerifyStep, &ReplicaComparison),
     ) -> Result<VolumeVerifyResult, VolumeVerifyError> {
         let _guard = self.0.compare_locks.lock(id, ReplicaComparePurpose::Verify).await;
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.watch_volume(id);
         for _ in 0..ATTEMPTS_MAX {
-            let state = applied.borrow_and_update().state.clone();
+            let state = applied.state();
             let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
             check_redundant(&state, it)?;
             let writer = state.writer(it).filter(|writer| state.is_current(*writer));
@@ -159,7 +159,7 @@ impl NodeStorage {
                 self.0.scrubs.record_verify(id, verified.after_repair.as_ref().unwrap_or(&verified.found));
                 return Ok(verified);
             }
-            if !wait_for_change(&mut applied, Some(Duration::from_millis(RETRY_MS))).await {
+            if !applied.changed(state, Some(Duration::from_millis(RETRY_MS))).await {
                 break;
             }
         }

@@ -179,6 +179,7 @@ async fn serve(
         log: Arc::new(SimRaftLogAdapter::new(consensus.clone(), host.clone())),
         endpoint: endpoint.clone(),
         bulk: Arc::default(),
+        boots: pollux_agent::BootLimit::for_cpus(1),
         markers: GuestNeverRanMarkers::open(host.marker_dir.clone(), boot)?,
         limits: LIMITS,
         tasks: vm_tasks,

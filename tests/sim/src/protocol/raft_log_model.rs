@@ -8,7 +8,7 @@ use pollux_state::{
     invariant,
     vm::{DesiredVmState, VmOwnershipPhase},
 };
-use pollux_vm::{VmEffectTicket, VmEvent};
+use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedState};
 
 use super::{
     Time,
@@ -133,6 +133,9 @@ impl ProtocolSimWorld {
             let step = invariant::check(&before, &self.log.state, &proposal, &applied.outcome);
             if let Err(violation) = step.and_then(|()| self.log.state.check()) {
                 self.violate(format!("the state machine: {violation}"));
+            }
+            if let Some(vm) = missed_change(&before, &self.log.state) {
+                self.violate(format!("the view of {vm} has changed, but a daemon would not wake its actor"));
             }
         }
         let repeated = before.outcomes.contains_key(&proposal.id);
@@ -308,4 +311,11 @@ impl ProtocolSimWorld {
         let delay = if lazy { self.random_delay(20, 400) } else { self.random_delay(1, 6) };
         self.schedule_task(process, delay, SimDaemonTask::Apply);
     }
+}
+
+/// A VM that does not count as affected by an entry, although its actor would see a difference.
+fn missed_change(before: &ClusterState, after: &ClusterState) -> Option<VmId> {
+    let affected = after.affected_since(&before.baseline()).vms;
+    let mut others = after.vms.keys().copied().filter(|vm| !affected.contains(vm));
+    others.find(|vm| VmReplicatedState::from_state(before, 0, *vm) != VmReplicatedState::from_state(after, 0, *vm))
 }

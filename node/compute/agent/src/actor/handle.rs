@@ -11,7 +11,7 @@ use pollux_vm::{
     migration_messages::{ControlStreamHeader, PageStreamHeader},
 };
 use tokio::{
-    sync::{Mutex, mpsc, oneshot, watch},
+    sync::{Mutex, Notify, mpsc, oneshot, watch},
     time::Instant,
 };
 
@@ -63,6 +63,8 @@ pub struct VmActorStatus {
 /// The channels through which the rest of the daemon uses an actor.
 #[derive(Clone)]
 pub(crate) struct VmActorHandle {
+    /// Notified when the applied state changes in a way that affects the VM.
+    pub(crate) affected: Arc<Notify>,
     pub(crate) sender: mpsc::Sender<VmActorMessage>,
     pub(crate) status: watch::Receiver<VmActorStatus>,
     pub(crate) guest: watch::Receiver<Option<Arc<dyn Guest>>>,

@@ -48,7 +48,7 @@ pub struct VmCoreTestRig {
     /// The committed state; `publish` delivers it to the core.
     pub record: VmRecordForActor,
     pub now: u64,
-    index: u64,
+    pub index: u64,
 }
 
 impl VmCoreTestRig {

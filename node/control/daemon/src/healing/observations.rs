@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use futures::{StreamExt as _, future::join_all, stream};
+use futures::future::join_all;
 use pollux_healing::{Observations, PoolSpace, balance::CpuLoad};
 use pollux_leader::NodeHealthMap;
 use pollux_pools::PoolUsage;
@@ -10,12 +10,9 @@ use pollux_state::{ClusterState, id::ReplicaId, volume::Volume};
 
 use crate::{
     api_helpers::DaemonApiService,
-    peers::{rpc::ask, rpc_client},
+    peers::{rpc::ask, rpc_client, status_queries::StatusQuery},
     storage::usage_on,
 };
-
-/// Most volumes whose writers are asked at once.
-const QUERIES_MAX: usize = 32;
 
 impl DaemonApiService {
     /// The time and the health of the nodes.
@@ -45,12 +42,8 @@ impl DaemonApiService {
             let mut outside = volume.replicas.keys().filter(|id| !volume.set.contains(id));
             outside.any(|id| state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node)))
         };
-        let writers = state.volumes.values().filter(is_behind).filter_map(|it| Some((it.id, state.writer(it)?.node)));
-        let writers = writers.filter(|(_, node)| !down.contains(node));
-        let queries: Vec<_> =
-            writers.map(|(volume, node)| rpc_client::query(&self.0, node, ask::Volume(volume))).collect();
-        let live: Vec<_> = stream::iter(queries).buffer_unordered(QUERIES_MAX).collect().await;
-        let replicas = live.into_iter().flatten().flatten().flat_map(|status| status.replicas);
+        let query = StatusQuery::of_volumes(state, state.degraded_volumes().filter(is_behind), &down);
+        let replicas = query.send(&self.0).await.into_values().flat_map(|status| status.replicas);
         seen.stalled = replicas.filter(|it| !it.reached).map(|it| ReplicaId(it.id)).collect();
     }
 

@@ -7,7 +7,6 @@ use pollux_healing::{
     Observations, evacuation,
     rebuild::{self, RebuildBlocker, RebuildWait},
 };
-use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
     feature_level::HEALING_SINCE,
@@ -18,7 +17,7 @@ use pollux_state::{
     volume::Volume,
 };
 
-use crate::{api_helpers::DaemonApiService, name_list_format::format_names};
+use crate::name_list_format::format_names;
 
 /// The healing in progress, and its obstacles.
 #[derive(Debug, Default)]
@@ -27,44 +26,34 @@ pub(crate) struct HealingStatus {
     pub(crate) problems: Vec<Problem>,
 }
 
-impl DaemonApiService {
-    /// Computes the plans that the leader computes. Empty if the health of the nodes is unknown.
-    pub(crate) async fn healing_status(
-        &self,
-        state: &ClusterState,
-        mut seen: Observations,
-        pools: &[PoolUsage],
-    ) -> HealingStatus {
-        if state.level < HEALING_SINCE || seen.nodes.is_empty() {
-            return HealingStatus::default();
-        }
-        self.add_storage(state, pools, &mut seen).await;
-        let waiting = rebuild::plan(state, &seen).waiting;
-        let running =
-            state.operations.values().filter(|it| it.ended.is_none()).filter_map(|it| running_task(state, it));
-        let mut tasks: Vec<HealingTaskView> = running.collect();
-        for (volume, wait) in waiting.iter().filter(|(_, wait)| !matches!(wait, RebuildWait::Off { .. })) {
-            let how = if matches!(wait, RebuildWait::Blocked(_)) {
-                HealingTaskState::Blocked
-            } else {
-                HealingTaskState::Waiting
-            };
-            let task = volume_task(state, *volume, "replace", how, wait.to_string());
-            // A rebuild that has started may be blocked, too.
-            let started = tasks.iter().position(|it| it.volume == task.volume).map(|at| tasks.remove(at));
-            tasks.push(HealingTaskView { operation: started.and_then(|it| it.operation), ..task });
-        }
-        let failed_logs = seen.nodes.values().filter(|it| it.log.failure().is_some()).map(|it| it.node).collect();
-        for it in evacuation::plan(state, &seen, &failed_logs) {
-            let (how, why) = match it.targets.first() {
-                Some(_) => (HealingTaskState::Waiting, it.why),
-                None => (HealingTaskState::Blocked, format!("{}, but no other host would be better", it.why)),
-            };
-            tasks.push(vm_task(state, it.vm, &format!("off {}", state.node_name(it.from)), how, why));
-        }
-        tasks.sort_by_key(|it| it.state);
-        HealingStatus { tasks, problems: blocked_rebuilds(state, &waiting) }
+/// Computes the plans that the leader computes. Empty if the health of the nodes is unknown.
+pub(crate) fn healing_status(state: &ClusterState, seen: &Observations) -> HealingStatus {
+    if state.level < HEALING_SINCE || seen.nodes.is_empty() {
+        return HealingStatus::default();
     }
+    let waiting = rebuild::plan(state, seen).waiting;
+    let mut running: Vec<HealingTaskView> =
+        state.active_operations().filter_map(|it| running_task(state, it)).collect();
+    let mut pending = Vec::new();
+    for (volume, wait) in waiting.iter().filter(|(_, wait)| !matches!(wait, RebuildWait::Off { .. })) {
+        let how =
+            if matches!(wait, RebuildWait::Blocked(_)) { HealingTaskState::Blocked } else { HealingTaskState::Waiting };
+        let task = volume_task(state, *volume, "replace", how, wait.to_string());
+        // A rebuild that has started may be blocked, too.
+        let started = running.iter().position(|it| it.volume == task.volume).map(|at| running.remove(at));
+        pending.push(HealingTaskView { operation: started.and_then(|it| it.operation), ..task });
+    }
+    let mut tasks: Vec<HealingTaskView> = running.into_iter().chain(pending).collect();
+    let failed_logs = seen.nodes.values().filter(|it| it.log.failure().is_some()).map(|it| it.node).collect();
+    for it in evacuation::plan(state, seen, &failed_logs) {
+        let (how, why) = match it.targets.first() {
+            Some(_) => (HealingTaskState::Waiting, it.why),
+            None => (HealingTaskState::Blocked, format!("{}, but no other host would be better", it.why)),
+        };
+        tasks.push(vm_task(state, it.vm, &format!("off {}", state.node_name(it.from)), how, why));
+    }
+    tasks.sort_by_key(|it| it.state);
+    HealingStatus { tasks, problems: blocked_rebuilds(state, &waiting) }
 }
 
 fn running_task(state: &ClusterState, operation: &Operation) -> Option<HealingTaskView> {

@@ -349,6 +349,7 @@ impl RunningDaemon {
             log: Arc::new(ConsensusWithMetrics(daemon.consensus.clone())),
             endpoint: daemon.endpoint.clone(),
             bulk,
+            boots: pollux_agent::BootLimit::for_cpus(std::thread::available_parallelism().map_or(1, usize::from)),
             markers,
             limits: VmTimeouts::default(),
             tasks: TaskTracker::new(),

@@ -1,5 +1,6 @@
 //! Resource usage and cluster problems.
 
+mod cluster_status;
 pub(crate) mod metrics_collector;
 pub(crate) mod problems;
 pub(crate) mod usage;

@@ -309,7 +309,7 @@ fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Ve
 /// they do, the host's kernel kills some.
 fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.nodes.values().filter_map(move |node| {
-        let there = state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node.id));
+        let there = state.vms_owned_by(node.id);
         let all = there.fold(0_u64, |sum, vm| sum.saturating_add(vm.spec.memory_mib));
         let has = Some(node.facts.memory_mib).filter(|has| *has > 0 && all > *has)?;
         let what = format!(

@@ -36,7 +36,7 @@ pub(crate) async fn watch(daemon: &DaemonContext) {
 async fn guests(daemon: &DaemonContext, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = daemon.vms() else { return guests };
-    for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
+    for vm in state.vms_owned_by(daemon.identity.node()).collect::<Vec<_>>() {
         guests.extend(vms.usage(vm.id).await.map(|used| (vm.id, (used, vm.spec.vcpus))));
     }
     guests

@@ -76,7 +76,7 @@ fn affected_vms<'a>(
     let (mut off, mut restart, mut wait) = (Vec::new(), Vec::new(), Vec::new());
     let (mut failing_over, mut unprotected, mut reason) = (Vec::new(), Vec::new(), String::new());
     let secondary_of = |vm: &Vm| vm.pair.as_ref().map(|pair| pair.secondary.node);
-    for vm in state.vms.values() {
+    for vm in state.vms_involving(node) {
         let name = vm.spec.name.as_str();
         if runs_on(vm, node) {
             if vm.has_synced_secondary() && secondary_of(vm).is_some_and(|secondary| !down.contains(&secondary)) {
@@ -107,11 +107,8 @@ fn affected_vms<'a>(
 /// The effects on volumes with replicas on the node.
 fn affected_volumes<'a>(state: &'a ClusterState, node: NodeId, down: &DownNodes) -> FailureEffects<'a> {
     let (mut unusable, mut degraded) = (Vec::new(), Vec::new());
-    for volume in state.volumes.values().filter(|volume| volume.snapshot.is_none()) {
+    for volume in state.volumes_on(node).filter(|volume| volume.snapshot.is_none()) {
         let at = |replica| state.node_of_replica(volume, replica);
-        if !volume.replicas.keys().any(|replica| at(*replica) == Some(node)) {
-            continue;
-        }
         let dead = volume.set.iter().all(|replica| at(*replica).is_none_or(|node| down.contains(&node)));
         let report = if dead { &mut unusable } else { &mut degraded };
         report.push(volume.name.as_str());

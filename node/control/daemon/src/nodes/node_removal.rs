@@ -95,8 +95,7 @@ impl DaemonApiService {
         view: &mut RemovedView,
     ) -> Result<(), ApiError> {
         let LostHostDeclaration { operator, vms: expected, give_up_data } = lost;
-        let owned: Vec<&Vm> =
-            state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node)).collect();
+        let owned: Vec<&Vm> = state.vms_owned_by(node).collect();
         if let Some(changed) = owned.iter().find(|vm| expected.get(&vm.spec.name) != Some(&vm.generation.0)) {
             let message = format!("VM {} has changed since you looked; nothing was done", changed.spec.name);
             let todo = "check the VMs again with `pollux vm list`, then repeat the command";

@@ -10,7 +10,7 @@ use pollux_http::Cluster as _;
 use pollux_notify::{message, outbox::Outbox, problem_tracker::ProblemTracker};
 use pollux_state::{
     ClusterState, NotifyCommand,
-    limits::{EVENTS_MAX, FAILURE_REASON_MAX},
+    limits::{ClusterLimits, FAILURE_REASON_MAX},
     notifications::NotifyChannel,
     text_sanitizing::clip,
 };
@@ -88,7 +88,9 @@ async fn serve(
                 (channel.delivered, Some(clip(&error.to_string(), FAILURE_REASON_MAX)))
             }
         }
-    } else if items.is_empty() && state.last_event.saturating_sub(channel.delivered) > EVENTS_MAX as u64 / 4 {
+    } else if items.is_empty()
+        && state.last_event.saturating_sub(channel.delivered) > ClusterLimits::at(state.level).events as u64 / 4
+    {
         // Keeps the cursor among the retained events.
         (state.last_event, None)
     } else {

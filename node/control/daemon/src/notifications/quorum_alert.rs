@@ -55,7 +55,7 @@ pub(super) async fn run(api: &DaemonApiService) {
 
 /// True if no node with a lower number responds.
 async fn is_spokesman(api: &DaemonApiService, state: &ClusterState) -> bool {
-    let lower = state.nodes.range(..api.0.identity.node());
+    let lower = state.nodes.iter().take_while(|(id, _)| **id < api.0.identity.node());
     join_all(lower.map(|(node, _)| rpc_client::query(&api.0, *node, ask::RejectedRequests)))
         .await
         .iter()

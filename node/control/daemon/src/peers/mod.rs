@@ -4,3 +4,4 @@ pub(crate) mod peer_service;
 pub(crate) mod rpc;
 pub(crate) mod rpc_client;
 pub(crate) mod rpc_handlers;
+pub(crate) mod status_queries;

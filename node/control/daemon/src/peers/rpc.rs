@@ -13,7 +13,7 @@ use pollux_replication::lockstep_forecast::EpochForecast;
 use pollux_state::{
     chaos::FaultKind,
     id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    vm::{HotpluggableDevice, VmSpec},
+    vm::{HotpluggableDevice, Vm, VmSpec},
 };
 use pollux_vm::convergence::MigrationForecastSample;
 use pollux_wire::rpc_error_codes::RemoteError;
@@ -92,6 +92,8 @@ macro_rules! rpcs {
 rpcs! {
     /// The runtime status of a VM.
     VmStatus as "Doing"(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again;
+    /// The same for several VMs, in their order.
+    VmStatuses(vms: Vec<VmId>) -> Vec<VmRuntimeStatus>, RPC_MS_MAX, Again;
     /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.
     ConsoleLog as "Log"(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
     /// Counts of rejected requests.
@@ -104,6 +106,8 @@ rpcs! {
     Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again;
     /// The state of a volume that the node uses.
     Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again;
+    /// The same for several volumes, in their order.
+    Volumes(volumes: Vec<VolumeId>) -> Vec<Option<LiveVolumeStatus>>, RPC_MS_MAX, Again;
     /// Adds a directory as a pool, under the proposal ID `op`. Returns the pool and the log index of the change.
     AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again;
     /// Starts verification `op` of a volume's replicas, optionally repairing differences.
@@ -192,6 +196,13 @@ pub(crate) struct VmRuntimeStatus {
     pub(crate) output_held: bool,
     /// Its lockstep overhead.
     pub(crate) cost: Option<pollux_api::LockstepCost>,
+}
+
+impl VmRuntimeStatus {
+    /// The status of a VM that has no owner, or whose owner does not respond.
+    pub(crate) fn unreported(vm: &Vm) -> Self {
+        Self { runtime: vm.phase.owner().is_none().then_some(pollux_api::VmRunStateView::None), ..Self::default() }
+    }
 }
 
 /// Problems of a node's guests, by VM.

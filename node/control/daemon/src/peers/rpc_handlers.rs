@@ -83,6 +83,9 @@ pub(crate) fn handle_rpc(daemon: &DaemonContext, rpc: RpcRequest) -> BoxFuture<'
 async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
     let response = match rpc {
         RpcRequest::VmStatus(vm) => json::<ask::VmStatus>(&local_vm_status(daemon, vm)),
+        RpcRequest::VmStatuses(vms) => {
+            json::<ask::VmStatuses>(&vms.into_iter().map(|vm| local_vm_status(daemon, vm)).collect())
+        }
         RpcRequest::ConsoleLog(vm, from) => {
             let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
             for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
@@ -95,6 +98,9 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
         RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(daemon, volume)),
+        RpcRequest::Volumes(volumes) => {
+            json::<ask::Volumes>(&volumes.into_iter().map(|id| storage::local_volume_status(daemon, id)).collect())
+        }
         RpcRequest::AddPool(op, name, path) => {
             json::<ask::AddPool>(&storage::add_local_pool(daemon, op, name, path).await)
         }
@@ -178,7 +184,7 @@ fn local_vm_status(daemon: &DaemonContext, vm: VmId) -> VmRuntimeStatus {
 fn local_problems(daemon: &DaemonContext) -> GuestProblems {
     let state = daemon.applied();
     let each = |reason: fn(&DaemonContext, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
-        state.vms.keys().filter_map(|vm| Some((*vm, reason(daemon, *vm)?))).collect()
+        state.vms_involving(daemon.identity.node()).filter_map(|vm| Some((vm.id, reason(daemon, vm.id)?))).collect()
     };
     GuestProblems {
         waits: each(disk_errors),

@@ -70,7 +70,7 @@ impl LostNvramReplacement {
 /// Volumes and snapshots whose only complete replica is on this node.
 pub(crate) fn only_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &Volume> {
     let there = move |volume: &Volume, replica| state.node_of_replica(volume, replica) == Some(node);
-    state.volumes.values().filter(move |volume| !volume.can_spare(|replica| there(volume, replica)))
+    state.volumes_on(node).filter(move |volume| !volume.can_spare(|replica| there(volume, replica)))
 }
 
 /// Plans to continue without the data that only `node` has, from a `state` in which it runs no VM.
@@ -186,7 +186,7 @@ impl AbandonLostDataPlanner<'_> {
 
     /// A snapshot of the volume that is not given up.
     fn snapshot_of(&self, id: VolumeId) -> Option<&Volume> {
-        self.state.volumes.values().find(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == id))
+        self.state.snapshots_of(id).next()
     }
 }
 
@@ -208,7 +208,7 @@ fn stale_copy(
     let at = |replica: ReplicaId| state.node_of_replica(volume, replica).filter(|at| *at != node);
     // An in-sync replica is complete; another has the writes until it left the set. One that was never in sync does not
     // count.
-    let age = |id: ReplicaId| (volume.set.contains(&id), views::left_sync_at(state, volume, at(id)));
+    let age = |id: ReplicaId| (volume.set.contains(&id), views::left_sync_at(state, volume, id));
     let copies = volume.replicas.iter().filter(|(id, it)| {
         let in_set = volume.set.contains(id);
         at(**id).is_some() && (in_set || (it.made && !it.filling))

@@ -27,7 +27,7 @@ pub(crate) fn space_by_pool(reports: &[PoolUsage]) -> SpaceByPool {
 
 /// Pools that cannot be used and have no replicas, so that no volume's problem names them.
 pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) -> Vec<Problem> {
-    let is_empty = |pool| state.volumes.values().flat_map(|it| it.replicas.values()).all(|it| it.pool != pool);
+    let is_empty = |pool| state.volumes_in(pool).next().is_none();
     let failed = reports.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().err()?)));
     let problems = failed.filter(|(pool, _)| is_empty(*pool)).map(|(pool, why)| {
         let place = state.pool_location(pool);
@@ -51,8 +51,7 @@ pub(crate) fn capacity_problems(state: &ClusterState, spaces: &SpaceByPool) -> V
 /// The problem of `pool`, if there are replicas in it. `short` has all pools that are as full.
 fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: &BTreeSet<PoolId>) -> Option<Problem> {
     let space = spaces.get(&pool.id)?;
-    let within = state.volumes.values().filter(|volume| volume.replicas.values().any(|it| it.pool == pool.id));
-    let within: Vec<&Volume> = within.collect();
+    let within: Vec<&Volume> = state.volumes_in(pool.id).collect();
     if within.is_empty() {
         return None;
     }

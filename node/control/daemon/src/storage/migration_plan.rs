@@ -61,7 +61,7 @@ pub(crate) async fn plan(
     to: NodeId,
     options: &StorageMigrationOptions,
 ) -> StorageMigrationPlan {
-    let source = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+    let source = vm.location();
     plan_volumes(daemon, state, volumes(state, vm).collect(), (source, to), options).await
 }
 

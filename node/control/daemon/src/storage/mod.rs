@@ -16,7 +16,7 @@ mod problems;
 mod scrub_results;
 mod transfers;
 mod verify;
-mod views;
+pub(crate) mod views;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,6 +43,7 @@ use crate::{
     peers::{
         rpc::{HotplugAction, ask},
         rpc_client,
+        status_queries::StatusQuery,
     },
     vms::hotplug,
 };
@@ -55,7 +56,7 @@ pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
 pub(crate) use pools::{add_local_pool, local_usage, usage_on};
 pub(crate) use problems::{volume_problem, volume_problems};
-pub(crate) use scrub_results::scrub_problems;
+pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
@@ -97,21 +98,15 @@ impl Storage for DaemonApiService {
         })
     }
 
-    async fn volumes(&self) -> Result<Vec<VolumeView>, ApiError> {
-        let (state, down) = (self.applied(), self.down().await);
-        let volumes = state.volumes.values().filter(|volume| volume.snapshot.is_none());
-        let views = volumes.map(|volume| self.volume_view(&state, volume, &down));
-        let mut views: Vec<VolumeView> = futures::future::join_all(views).await;
-        views.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(views)
-    }
-
     async fn volume(&self, name: &str) -> Result<VolumeView, ApiError> {
         let (state, down) = (self.applied(), self.down().await);
         let volume = find_volume(&state, name)?;
         let mut view = self.volume_view(&state, volume, &down).await;
-        let compared = self.comparisons(&state, &down).await;
-        view.compared = compared.get(&volume.id).map(|compared| scrub_results::view(&state, volume, compared));
+        // Any node may have been its writer once, so all are asked, unless it has never had one.
+        if volume.generation != Generation::default() {
+            let compared = self.comparisons(&state, &down).await;
+            view.compared = compared.get(&volume.id).map(|compared| scrub_results::view(&state, volume, compared));
+        }
         Ok(view)
     }
 
@@ -216,7 +211,7 @@ impl Storage for DaemonApiService {
     async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
         crate::api_helpers::reject_on_witness(&self.0, "import a file")?;
         let daemon = self.0.clone();
-        transfers::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
+        pollux_http::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
     }
 
     async fn install_vm(&self, request: InstallVm) -> Result<ImportExportJobView, ApiError> {
@@ -271,12 +266,8 @@ impl DaemonApiService {
     }
 
     async fn volume_view(&self, state: &Arc<ClusterState>, volume: &Volume, down: &DownNodes) -> VolumeView {
-        let user = state.writer(volume).filter(|writer| state.is_current(*writer) && !down.contains(&writer.node));
-        let live = match user {
-            Some(writer) => rpc_client::query(&self.0, writer.node, ask::Volume(volume.id)).await.flatten(),
-            None => None,
-        };
-        views::volume(state, volume, down, live.as_ref())
+        let live = StatusQuery::of_volumes(state, [volume], down).send(&self.0).await;
+        views::volume(state, volume, down, live.get(&volume.id))
     }
 
     /// The progress of filling the new replica of a rebuild.
@@ -347,7 +338,7 @@ fn find_pool_ids(state: &ClusterState, places: &[String]) -> Result<Vec<PoolId>,
 
 pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
     let names = || state.volumes.values().map(|volume| volume.name.as_str());
-    let found = state.volumes.values().find(|volume| volume.name == name);
+    let found = state.volume_named(name);
     found
         .ok_or_else(|| not_found(ErrorCode::VolumeNotFound, "volume", name, names(), "pollux volume list").volume(name))
 }

@@ -50,7 +50,7 @@ impl PlannedNvramVolume {
     pub(crate) fn new(kind: NvramKind, state: &ClusterState, vm: &VmSpec, down: &DownNodes) -> Result<Self, ApiError> {
         let NvramKind { suffix, content, option, .. } = kind;
         let name = format!("{}-{suffix}", vm.name);
-        if state.volumes.values().any(|volume| volume.name == name) {
+        if state.volume_named(&name).is_some() {
             let message =
                 format!("volume {name} already exists, and the new volume for {content} would have the same name");
             return Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(&name).todo(format!(
@@ -70,7 +70,7 @@ impl PlannedNvramVolume {
     ) -> Result<Self, ApiError> {
         let default_name = format!("{}-{}", vm.name, kind.suffix);
         let others = (2_u64..).map(|number| format!("{default_name}-{number}"));
-        let free = |name: &String| state.volumes.values().all(|volume| volume.name != *name);
+        let free = |name: &String| state.volume_named(name).is_none();
         let name = std::iter::once(default_name.clone()).chain(others).find(free).unwrap_or_default();
         Self::with_name(kind, name, state, vm, down)
     }
@@ -102,7 +102,7 @@ impl PlannedNvramVolume {
 
     /// The volume as a VM's disk, if it exists in `state`.
     pub(crate) fn disk_in(&self, state: &ClusterState) -> Option<AttachedDisk> {
-        let volume = state.volumes.values().find(|volume| volume.name == self.name)?;
+        let volume = state.volume_named(&self.name)?;
         Some(AttachedDisk { volume: volume.id, role: self.kind.role })
     }
 

@@ -59,7 +59,7 @@ pub(crate) fn volume_problem(
                 && !replica.filling
                 && matches!(fault(state, volume, **id, down), Some(ReplicaUnusableReason::Behind))
         });
-        let left = |id: ReplicaId| views::left_sync_at(state, volume, state.node_of_replica(volume, id));
+        let left = |id: ReplicaId| views::left_sync_at(state, volume, id);
         let older = behind.max_by_key(|(id, _)| left(**id)).map(|(_, replica)| state.pool_location(replica.pool));
         if let Some(older) = older {
             let lost = faults

@@ -8,7 +8,7 @@ use pollux_state::{
     ClusterState,
     event::ClusterEvent,
     frozen_reason_texts,
-    id::{NodeId, ReplicaId},
+    id::ReplicaId,
     operation::OperationKind,
     volume::{Pool, Replica, StorageMigrationStage, Volume},
 };
@@ -21,7 +21,7 @@ use crate::{
 /// Shows a pool. `report`: the report of its node; `None`: there is none.
 pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage]>) -> PoolView {
     let node = state.node_name(pool.node);
-    let within = || state.volumes.values().filter(|it| it.replicas.values().any(|replica| replica.pool == pool.id));
+    let within = || state.volumes_in(pool.id);
     let of_it = report.map(|report| report.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
     let (status, why, space) = match of_it {
         None => (PoolState::Unknown, Some(format!("{node} does not respond")), None),
@@ -56,7 +56,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
 }
 
 /// Shows a volume. `live`: the report of the node that uses it; `None`: no node uses it, or the node does not answer.
-pub(super) fn volume(
+pub(crate) fn volume(
     state: &ClusterState,
     volume: &Volume,
     down: &DownNodes,
@@ -138,18 +138,25 @@ fn replica(
         state: status,
         in_sync,
         authority: volume.authority == id,
-        lacks_since: (!in_sync).then(|| left_sync_at(state, volume, node)).flatten(),
+        lacks_since: (!in_sync).then(|| left_sync_at(state, volume, id)).flatten(),
         lacks_bytes: reported.filter(|_| status != ReplicaState::Insync).map(|reported| reported.lacks),
         why: why.map(|why| state.resolve_ids(&why)),
     }
 }
 
-/// Time at which the replica on that node last left the in-sync set, as far as the cluster's events go back.
-pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
+/// The time at which a replica left the in-sync set, if it was ever in it.
+pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId) -> Option<u64> {
+    /// Below level 7 only the events have that time, and this many are retained.
+    const EVENTS_MAX: usize = 1024;
+    let replica = volume.replicas.get(&id)?;
+    if replica.degraded_since.is_some() {
+        return replica.degraded_since.filter(|_| replica.made && !replica.filling);
+    }
+    let node = state.node_of_replica(volume, id);
     let of_it = |event: &&ClusterEvent| {
         event.volume == Some(volume.id) && event.node == node && frozen_reason_texts::is_replica_dropped(&event.text)
     };
-    state.events.iter().rev().find(of_it).map(|event| event.at)
+    state.events.iter().rev().take(EVENTS_MAX).find(of_it).map(|event| event.at)
 }
 
 /// Determines the state of a replica. The report of its own node comes first, then that of the node that uses the

@@ -107,7 +107,7 @@ pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: 
 
 /// The node whose daemon has the console: the owner, or the home of a VM that does not run.
 fn console_node(vm: &Vm) -> pollux_state::id::NodeId {
-    vm.phase.owner().map_or(vm.home, |owner| owner.node)
+    vm.location()
 }
 
 async fn serve(

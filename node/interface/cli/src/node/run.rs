@@ -52,6 +52,9 @@ pub struct NodeRunArgs {
     // A twentieth of the read rate of a single hard disk, so that its guests do not notice. A terabyte takes a day and a half.
     #[arg(long, env = "POLLUX_SCRUB_RATE", value_name = "RATE", default_value = "8MB", value_parser = rate)]
     pub scrub_rate: u64,
+    /// Scrub rate for all volumes in one pool together. Default: four times --scrub-rate. Set it alike on all nodes.
+    #[arg(long, env = "POLLUX_SCRUB_POOL_RATE", value_name = "RATE", value_parser = rate)]
+    pub scrub_pool_rate: Option<u64>,
     /// Pause between two scrubs of a volume; `0s` turns scrubbing off.
     // Debian's mdadm checks md arrays once a month, and data that decays between two scrubs has no second copy until the next one.
     #[arg(long, env = "POLLUX_SCRUB_EVERY", value_name = "TIME", default_value = "7d", value_parser = humantime::parse_duration)]

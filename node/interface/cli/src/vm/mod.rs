@@ -75,7 +75,7 @@ pub(crate) enum VmSubcommand {
         name: String,
     },
     /// List all VMs.
-    List,
+    List(crate::list_filter::ListFilterArgs),
     /// Show one VM.
     Show {
         /// Name of the VM.
@@ -173,7 +173,9 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Nic(verb) => Box::pin(nic::run(context, verb)).await,
         VmSubcommand::Rename(verb) => set::rename(context, verb).await,
         VmSubcommand::Export { name } => export::run(context, &name).await,
-        VmSubcommand::List => context.show_read(&context.client.vms().await?, |vms| view::vm_table(vms, now_ms())),
+        VmSubcommand::List(filter) => {
+            context.show_read(&context.client.list_vms(&filter.into()).await?, |vms| view::vm_table(vms, now_ms()))
+        }
         VmSubcommand::Show { name } => {
             context.show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms()))
         }

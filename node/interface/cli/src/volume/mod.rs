@@ -62,7 +62,7 @@ pub(crate) enum VolumeSubcommand {
     #[command(after_help = import_export::EXPORT_EXAMPLES)]
     Export(import_export::ExportVolumeArgs),
     /// List all volumes.
-    List,
+    List(crate::list_filter::ListFilterArgs),
     /// Show one volume: its VM, and the state of each replica.
     Show {
         /// Name of the volume.
@@ -195,7 +195,9 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         VolumeSubcommand::Create(verb) => create(context, verb).await,
         VolumeSubcommand::Import(verb) => import_export::import(context, verb).await,
         VolumeSubcommand::Export(verb) => import_export::export(context, verb).await,
-        VolumeSubcommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
+        VolumeSubcommand::List(filter) => {
+            context.show_read(&client.list_volumes(&filter.into()).await?, |volumes| view::volume_table(volumes))
+        }
         VolumeSubcommand::Show { name } => {
             let volume = suggest::or_similar_volume(client, &name, client.volume(&name).await).await?;
             context.show_read(&volume, |volume| view::volume_details(volume, now_ms()))

@@ -50,7 +50,7 @@ impl SafetyRecorderState {
     fn check_transition(&mut self, print: bool, before: &AppliedState, view: &AppliedState) -> Result<(), String> {
         let AppliedState { applied, state } = view;
         let before = &before.state;
-        for (id, node) in &before.nodes {
+        for (id, node) in before.nodes.iter() {
             if state.nodes.get(id).is_some_and(|after| after.incarnation < node.incarnation) {
                 return Err(format!("entry {applied}: {id} went back to an earlier incarnation"));
             }
@@ -65,7 +65,7 @@ impl SafetyRecorderState {
                 volume.set.iter().map(|replica| state.replica_location(volume, *replica)).collect();
             self.note(print, format!("entry {applied}: {id} is in sync in {}", pools.join(", ")));
         }
-        for (id, vm) in &state.vms {
+        for (id, vm) in state.vms.iter() {
             let old = before.vms.get(id);
             let (was, is) = (old.map(|old| (old.generation, old.phase.owner())), (vm.generation, vm.phase.owner()));
             if was.is_some_and(|was| was.0 > is.0) {

@@ -93,12 +93,11 @@ struct IncrementalExportBase {
 fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<IncrementalExportBase, ApiError> {
     let of = volume.snapshot.as_ref().map_or(volume.id, |snapshot| snapshot.of);
     let label = since.rsplit('@').next().unwrap_or(since);
-    let mut snapshots = state.volumes.values().filter(|it| it.snapshot.as_ref().is_some_and(|it| it.of == of));
     let found =
-        snapshots.clone().find(|it| it.name == since || it.snapshot.as_ref().is_some_and(|it| it.label == since));
+        state.snapshots_of(of).find(|it| it.name == since || it.snapshot.as_ref().is_some_and(|it| it.label == since));
     let Some(found) = found else {
         let base = volume.name.split('@').next().unwrap_or_default();
-        let has = snapshots.next().is_some();
+        let has = state.snapshots_of(of).next().is_some();
         let todo =
             if has { format!("see `pollux snapshot list {base}`") } else { "export the whole volume".to_owned() };
         return Err(ApiError::new(ErrorCode::SnapshotNotFound, format!("volume {base} has no snapshot {label}"))

@@ -89,7 +89,7 @@ impl DaemonApiService {
     ) -> Result<PreparedImport, ApiError> {
         reject_on_witness(&self.0, "write to a volume")?;
         check_name("volume", name).map_err(|refusal| refusal_error(&refusal))?;
-        if state.volumes.values().any(|volume| volume.name == name) {
+        if state.volume_named(name).is_some() {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("volume {name} already exists"))
                 .volume(name)
                 .todo("an import creates a new volume; choose another name, or delete the old volume first"));

@@ -14,6 +14,7 @@ mod vm_from_iso;
 use std::time::Duration;
 
 use pollux_api::{ApiError, ErrorCode, ImportExportJobView};
+use pollux_http::blocking;
 use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
 use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
@@ -45,11 +46,6 @@ fn absolute(path: &str) -> Result<&str, ApiError> {
         return Ok(path);
     }
     Err(ApiError::new(ErrorCode::InvalidPath, "the path of the file must be absolute, and on the responding node"))
-}
-
-/// Runs `work` on a thread that may block, away from the threads on which everything else runs.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// Runs `work`, and reports its progress. `writes`: the name of its phase before it compares.

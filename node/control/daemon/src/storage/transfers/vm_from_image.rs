@@ -143,11 +143,11 @@ impl DaemonApiService {
 /// Refuses the name of a VM if a VM or a volume has it.
 pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     check_name("name", name).map_err(|refusal| refusal_error(&refusal))?;
-    if state.vms.values().any(|vm| vm.spec.name == name) {
+    if state.vm_named(name).is_some() {
         let todo = "choose another name, or delete it first";
         return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {name} already exists")).vm(name).todo(todo));
     }
-    let Some(volume) = state.volumes.values().find(|volume| volume.name == name) else { return Ok(()) };
+    let Some(volume) = state.volume_named(name) else { return Ok(()) };
     let message = format!("volume {name} already exists, and the disk of VM {name} would have the same name");
     Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(name).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
         Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
@@ -161,7 +161,7 @@ pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), Ap
 fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
     let later = (2..=VOLUMES_MAX + 1).map(|number| format!("{vm}-seed-{number}"));
     let mut names = std::iter::once(format!("{vm}-seed")).chain(later);
-    let free = names.find(|name| state.volumes.values().all(|volume| volume.name != *name));
+    let free = names.find(|name| state.volume_named(name).is_none());
     let name = free.ok_or_else(|| {
         ApiError::new(ErrorCode::AlreadyExists, format!("all names for the second volume of VM {vm} are taken")).vm(vm)
     })?;

@@ -67,7 +67,7 @@ impl DaemonApiService {
                 names.iter().chain([&vm.name]).any(|it| it == name)
                     || matches!(name.strip_prefix(vm.name.as_str()), Some("-firmware" | "-tpm"))
             };
-            let name = iso_volume_name(iso, |name| is_own(name) || state.volumes.values().any(|it| it.name == name));
+            let name = iso_volume_name(iso, |name| is_own(name) || state.volume_named(name).is_some());
             let import = ImportVolume {
                 path: iso.clone(),
                 format: Some(ImageFormat::Iso),

@@ -1,0 +1,145 @@
+//! Commits the proposals that wait on the leader together, as one log entry (ADR 0051).
+//!
+//! openraft writes each entry to disk before it handles its next message, so a burst of entries would delay heartbeats
+//! and leases. Proposals therefore wait here, and openraft never has more than [`ENTRIES_IN_FLIGHT_MAX`] entries of them.
+//!
+//! One task per node, from start to shutdown.
+
+use std::sync::Arc;
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use openraft::{
+    ServerState,
+    error::{ClientWriteError, RaftError},
+};
+use pollux_state::{AppliedState, id::NodeId, limits::LARGE_CLUSTERS_SINCE};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+
+use crate::{
+    entry_data::{Attempt, EntryData},
+    openraft_types::{Leadership, Raft},
+    rpc_messages::ProposeReply,
+    store::activity::StoreActivity,
+};
+
+/// Proposals that may wait. Beyond that, proposers are told to retry.
+pub(crate) const QUEUED_PROPOSALS_MAX: usize = 8192;
+/// One entry can be replicated while the leader writes the next.
+const ENTRIES_IN_FLIGHT_MAX: usize = 2;
+/// An entry takes no further proposal once it has this many, or this many bytes. It is applied within milliseconds.
+const BATCH_PROPOSALS_MAX: usize = 256;
+const BATCH_BYTES: usize = 64 << 10;
+
+/// A proposal that waits for its entry.
+pub(crate) struct QueuedProposal {
+    pub(crate) attempt: Attempt,
+    /// Its encoded size.
+    pub(crate) bytes: usize,
+    pub(crate) waiter: ProposalWaiter,
+}
+
+/// The recipient of an outcome, and the guards that are held until the outcome is known.
+pub(crate) struct ProposalWaiter {
+    pub(crate) reply: oneshot::Sender<ProposeReply>,
+    pub(crate) _guards: Box<dyn Send>,
+}
+
+/// The writer of batches.
+pub(crate) struct GroupCommit<F> {
+    /// Returns the current openraft instance.
+    pub(crate) raft: F,
+    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) view: watch::Receiver<AppliedState>,
+    pub(crate) activity: Arc<StoreActivity>,
+}
+
+impl<F: Fn() -> Raft> GroupCommit<F> {
+    /// Writes queued proposals until it is dropped.
+    pub(crate) async fn run(self, mut queue: mpsc::Receiver<QueuedProposal>) {
+        let (slots, mut writes) = (Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX)), FuturesUnordered::new());
+        loop {
+            let next = async { (slots.clone().acquire_owned().await, queue.recv().await) };
+            let (slot, first) = tokio::select! {
+                biased;
+                Some(()) = writes.next() => continue,
+                next = next => if let (Ok(slot), Some(first)) = next { (slot, first) } else { return },
+            };
+            let may_batch = self.view.borrow().state.level >= LARGE_CLUSTERS_SINCE;
+            let waiting = std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok()));
+            let (attempts, waiters) = take_batch(waiting, if may_batch { BATCH_PROPOSALS_MAX } else { 1 });
+            let data = match &attempts[..] {
+                [] => continue,
+                [only] if !may_batch => Ok(EntryData::Single(Box::new(only.proposal.clone()))),
+                all => EntryData::batch(all),
+            };
+            match data {
+                Ok(data) => {
+                    writes.push(write((self.raft)(), self.leadership.clone(), &self.activity, data, waiters, slot))
+                }
+                Err(error) => reply_to_all(waiters, &ProposeReply::Refused { why: error.to_string() }),
+            }
+        }
+    }
+}
+
+fn take_batch(waiting: impl Iterator<Item = QueuedProposal>, max: usize) -> (Vec<Attempt>, Vec<ProposalWaiter>) {
+    let (mut attempts, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+    // A proposer that has given up retries by itself, and must not find its earlier attempts in the way.
+    for queued in waiting.filter(|queued| !queued.waiter.reply.is_closed()) {
+        bytes += queued.bytes;
+        attempts.push(queued.attempt);
+        waiters.push(queued.waiter);
+        if attempts.len() == max || bytes >= BATCH_BYTES {
+            break;
+        }
+    }
+    (attempts, waiters)
+}
+
+/// Writes an entry, even if nobody waits for its outcome any more.
+async fn write(
+    raft: Raft,
+    mut leadership: watch::Receiver<Leadership>,
+    activity: &StoreActivity,
+    data: EntryData,
+    waiters: Vec<ProposalWaiter>,
+    slot: OwnedSemaphorePermit,
+) {
+    let (vote, appends) = (leadership.borrow().vote, activity.own_appends());
+    // openraft may never report the outcome to a deposed leader.
+    let release_slot = async move {
+        let _ = leadership.wait_for(|now| now.vote != vote || now.state == ServerState::Shutdown).await;
+        drop(slot);
+        std::future::pending().await
+    };
+    let written = tokio::select! {
+        written = raft.client_write(data) => written,
+        never = release_slot => never,
+    };
+    let (leader, why) = match written {
+        Ok(written) => {
+            let skipped = ProposeReply::Skipped { index: written.log_id.index };
+            for (waiter, outcome) in waiters.into_iter().zip(written.data) {
+                // The proposer may have stopped waiting.
+                let _ = waiter.reply.send(outcome.map_or_else(|| skipped.clone(), ProposeReply::Applied));
+            }
+            return;
+        }
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+            (forward.leader_id.map(NodeId), "this node is not the leader".to_owned())
+        }
+        Err(error) => (None, error.to_string()),
+    };
+    // openraft gives the same answer whether it refused the entry at once or removed it after it was in the log, where
+    // another node may have it, and win with it.
+    let may_be_appended = activity.own_appends() != appends;
+    let reply = if may_be_appended { ProposeReply::Unknown { why } } else { ProposeReply::NotAppended { leader, why } };
+    reply_to_all(waiters, &reply);
+}
+
+fn reply_to_all(waiters: Vec<ProposalWaiter>, reply: &ProposeReply) {
+    for waiter in waiters {
+        // The proposer may have stopped waiting.
+        let _ = waiter.reply.send(reply.clone());
+    }
+}

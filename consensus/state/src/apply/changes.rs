@@ -1,0 +1,110 @@
+//! Finds the VMs and volumes that entries have affected, so that nobody has to examine all of them after each entry.
+
+use alloc::collections::BTreeSet;
+
+use crate::{
+    ClusterState,
+    apply::lookup::VolumeTerm,
+    collections::Table,
+    id::{NodeId, OpId, PoolId, VmId, VolumeId},
+    node::Node,
+    operation::{Operation, OperationKind},
+    vm::{Vm, VmPlacementPriority},
+    volume::{Pool, Volume},
+};
+
+/// An earlier state, as far as it is needed to find changes. The default is the empty state.
+#[derive(Clone, Default)]
+pub struct Baseline {
+    level: u32,
+    nodes: Table<NodeId, Node>,
+    pools: Table<PoolId, Pool>,
+    vms: Table<VmId, Vm>,
+    volumes: Table<VolumeId, Volume>,
+    operations: Table<OpId, Operation>,
+}
+
+/// The objects whose nodes may have to act after some entries. Deleted ones are included.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AffectedObjects {
+    /// VMs.
+    pub vms: BTreeSet<VmId>,
+    /// Volumes.
+    pub volumes: BTreeSet<VolumeId>,
+}
+
+impl ClusterState {
+    /// This state, for finding the changes in a later one.
+    #[must_use]
+    pub fn baseline(&self) -> Baseline {
+        Baseline {
+            level: self.level,
+            nodes: self.nodes.clone(),
+            pools: self.pools.clone(),
+            vms: Table::clone(&self.vms),
+            volumes: Table::clone(&self.volumes),
+            operations: Table::clone(&self.operations),
+        }
+    }
+
+    /// True if a node, a pool or the level has changed. That is rare, and counts as affecting every VM and volume.
+    #[must_use]
+    pub fn hosts_changed_since(&self, earlier: &Baseline) -> bool {
+        self.level != earlier.level
+            || !self.nodes.is_unchanged_since(&earlier.nodes)
+            || !self.pools.is_unchanged_since(&earlier.pools)
+    }
+
+    /// The volumes whose own record has changed, each with that record then and now.
+    pub fn volumes_changed_since<'a>(
+        &'a self,
+        earlier: &'a Baseline,
+    ) -> impl Iterator<Item = (VolumeId, [Option<&'a Volume>; 2])> {
+        self.volumes.changed_since(&earlier.volumes)
+    }
+
+    /// The VMs that have changed themselves, or one of whose volumes has.
+    pub(crate) fn vms_changed_since(&self, earlier: &Baseline) -> BTreeSet<VmId> {
+        let mut vms: BTreeSet<VmId> = self.vms.changed_since(&earlier.vms).map(|(id, _)| id).collect();
+        vms.extend(self.volumes_changed_since(earlier).flat_map(|(_, rows)| rows).filter_map(|volume| volume?.user));
+        if self.hosts_changed_since(earlier) {
+            vms.extend(self.vms.keys());
+        }
+        vms
+    }
+
+    /// The VMs and volumes for which anything that their nodes act on may have changed.
+    #[must_use]
+    pub fn affected_since(&self, earlier: &Baseline) -> AffectedObjects {
+        let mut vms = self.vms_changed_since(earlier);
+        let mut volumes: BTreeSet<VolumeId> = self.volumes_changed_since(earlier).map(|(id, _)| id).collect();
+        if self.hosts_changed_since(earlier) {
+            volumes.extend(self.volumes.keys());
+        }
+        let versions = || vms.iter().flat_map(|id| [earlier.vms.get(id), self.vms.get(id)]).flatten();
+        volumes.extend(versions().flat_map(|vm| &vm.spec.disks).map(|disk| disk.volume));
+        // VMs wait for those of higher priority on their home.
+        let homes: BTreeSet<_> = versions().map(|vm| (vm.home, vm.spec.priority)).collect();
+        for (home, higher) in homes {
+            let lower = VmPlacementPriority::ALL.into_iter().filter(|lower| higher < *lower);
+            vms.extend(lower.flat_map(|lower| self.vms_at_home(home, lower)).map(|vm| vm.id));
+        }
+        for operation in self.operations.changed_since(&earlier.operations).flat_map(|(_, rows)| rows).flatten() {
+            match operation.kind {
+                OperationKind::Migrate { vm, .. } => drop(vms.insert(vm)),
+                OperationKind::MoveVolume { volume, .. } | OperationKind::Rebuild { volume, .. } => {
+                    volumes.insert(volume);
+                    vms.extend(self.volumes.get(&volume).and_then(|volume| volume.user));
+                }
+                OperationKind::Drain { .. } | OperationKind::Balance => {}
+            }
+        }
+        // These few depend on other migrations and on drains.
+        vms.extend(self.queued_operations().filter_map(|it| Some(it.kind.vm_migration()?.0)));
+        for volume in self.volumes.find(VolumeTerm::Migrating) {
+            volumes.insert(volume.id);
+            vms.extend(volume.user);
+        }
+        AffectedObjects { vms, volumes }
+    }
+}

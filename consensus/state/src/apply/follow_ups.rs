@@ -1,0 +1,47 @@
+//! The consequences that any accepted entry may have, such as a queued migration that can start now.
+//!
+//! The result is as if every VM were examined, which older versions do. Only those that have changed since the last
+//! time need to be.
+
+use core::fmt;
+
+use super::LogEntryApplier;
+use crate::apply::changes::Baseline;
+
+/// The state when the follow-ups last began. It is a cache: not stored, and not compared.
+#[derive(Clone, Default)]
+pub struct LastFollowUps(Baseline);
+
+impl PartialEq for LastFollowUps {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for LastFollowUps {}
+
+impl fmt::Debug for LastFollowUps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+impl LogEntryApplier<'_> {
+    pub(super) fn follow_up(&mut self) {
+        // From their beginning, because one step may change what an earlier one has examined.
+        let now = LastFollowUps(self.state.baseline());
+        let LastFollowUps(last) = core::mem::replace(&mut self.state.last_follow_ups, now);
+        self.end_pairs_without_disks(&self.state.vms_changed_since(&last));
+        self.review_successors();
+        self.review_rebuilds();
+        self.end_drains();
+        // Any entry may have freed a slot, or made a queued migration obsolete.
+        self.advance_queue();
+        let changed = self.state.vms_changed_since(&last);
+        self.prune_outages(&changed);
+        self.update_exposure(&changed);
+        self.state.vms.update_index();
+        self.state.volumes.update_index();
+        self.state.operations.update_index();
+    }
+}

@@ -1,0 +1,194 @@
+//! Finds VMs, volumes and operations without scanning them. Results are ordered by ID.
+
+use alloc::{string::String, vec, vec::Vec};
+
+use crate::{
+    ClusterState,
+    collections::Indexed,
+    event::ClusterEvent,
+    id::{MacAddr, NodeId, OpId, PoolId, ReplicaId, VolumeId},
+    operation::{Operation, OperationKind},
+    vm::{Vm, VmOwnershipPhase, VmPlacementPriority},
+    volume::Volume,
+};
+
+/// The properties by which VMs are indexed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VmTerm {
+    /// Its name.
+    Name(String),
+    /// The address of a NIC that it has, or gets at its next start.
+    Mac(MacAddr),
+    /// A node that has any role for it.
+    Node(NodeId),
+    /// Its home and its priority.
+    Home(NodeId, VmPlacementPriority),
+    /// The source or the target of its migration, until the switchover.
+    Migrating(NodeId),
+    /// A node is about to join its lockstep pair.
+    HasSuccessor,
+}
+
+impl Indexed for Vm {
+    type Term = VmTerm;
+
+    fn terms(&self) -> Vec<VmTerm> {
+        let mut terms = vec![VmTerm::Name(self.spec.name.clone()), VmTerm::Home(self.home, self.spec.priority)];
+        let nics = self.spec.nics.iter().chain(self.next.iter().flat_map(|next| &next.nics));
+        terms.extend(nics.map(|nic| VmTerm::Mac(nic.mac)));
+        let migration = self.phase.migration().map(|(_, from, to)| [from, to]);
+        let succession = self.successor.map(|it| [it.from, it.to]);
+        let others = [self.phase.owner(), self.pair.as_ref().map(|it| it.secondary), self.taken.map(|it| it.from)];
+        let daemons = migration.into_iter().chain(succession).flatten().chain(others.into_iter().flatten());
+        terms.extend(daemons.map(|daemon| daemon.node).chain([self.home]).map(VmTerm::Node));
+        if let VmOwnershipPhase::Moving { from, to, .. } = self.display_phase() {
+            terms.extend([from.node, to.node].map(VmTerm::Migrating));
+        }
+        terms.extend(self.pending_successor().map(|_| VmTerm::HasSuccessor));
+        terms
+    }
+}
+
+/// The properties by which volumes are indexed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VolumeTerm {
+    /// Its name.
+    Name(String),
+    /// One of its replicas.
+    Replica(ReplicaId),
+    /// The pool of one of its replicas.
+    Pool(PoolId),
+    /// The volume of which it is a snapshot.
+    SnapshotOf(VolumeId),
+    /// One of its replicas is yet to be cloned from another.
+    AwaitsClone,
+    /// One of its replicas is migrating.
+    Migrating,
+    /// One of its replicas is missing, has failed or is out of sync.
+    Degraded,
+}
+
+impl Indexed for Volume {
+    type Term = VolumeTerm;
+
+    fn terms(&self) -> Vec<VolumeTerm> {
+        let mut terms = vec![VolumeTerm::Name(self.name.clone())];
+        for (id, replica) in &self.replicas {
+            terms.extend([VolumeTerm::Replica(*id), VolumeTerm::Pool(replica.pool)]);
+            terms.extend(replica.copies.filter(|_| !replica.made).map(|_| VolumeTerm::AwaitsClone));
+        }
+        terms.extend(self.snapshot.as_ref().map(|snapshot| VolumeTerm::SnapshotOf(snapshot.of)));
+        terms.extend(self.moving.map(|_| VolumeTerm::Migrating));
+        let is_degraded = self.missing_replicas > 0
+            || self.replicas.iter().any(|(id, it)| it.failed.is_some() || !self.set.contains(id));
+        terms.extend(is_degraded.then_some(VolumeTerm::Degraded));
+        terms
+    }
+}
+
+/// The properties by which operations are indexed. Those that have ended have none.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OperationTerm {
+    /// It has not ended.
+    Active,
+    /// It has not begun.
+    Queued,
+    /// It rebuilds a replica of this volume.
+    Rebuilds(VolumeId),
+}
+
+impl Indexed for Operation {
+    type Term = OperationTerm;
+
+    fn terms(&self) -> Vec<OperationTerm> {
+        if self.ended.is_some() {
+            return Vec::new();
+        }
+        let mut terms = vec![OperationTerm::Active];
+        terms.extend(self.is_queued().then_some(OperationTerm::Queued));
+        if let OperationKind::Rebuild { volume, .. } = self.kind {
+            terms.push(OperationTerm::Rebuilds(volume));
+        }
+        terms
+    }
+}
+
+impl ClusterState {
+    /// The VM with this name.
+    #[must_use]
+    pub fn vm_named(&self, name: &str) -> Option<&Vm> {
+        self.vms.find(VmTerm::Name(name.into())).next()
+    }
+
+    /// The VMs for which `node` is the home, the owner or the one before a takeover, the secondary, or a party to a
+    /// migration.
+    pub fn vms_involving(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmTerm::Node(node))
+    }
+
+    /// The VMs that `node` may run.
+    pub fn vms_owned_by(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.vms_involving(node).filter(move |vm| vm.phase.owner().is_some_and(|owner| owner.node == node))
+    }
+
+    /// The VMs of this priority whose home is `node`.
+    pub fn vms_at_home(&self, node: NodeId, priority: VmPlacementPriority) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmTerm::Home(node, priority))
+    }
+
+    /// The volume with this name.
+    #[must_use]
+    pub fn volume_named(&self, name: &str) -> Option<&Volume> {
+        self.volumes.find(VolumeTerm::Name(name.into())).next()
+    }
+
+    /// The volume that has this replica.
+    #[must_use]
+    pub fn volume_of_replica(&self, replica: ReplicaId) -> Option<&Volume> {
+        self.volumes.find(VolumeTerm::Replica(replica)).next()
+    }
+
+    /// The volumes with a replica in `pool`.
+    pub fn volumes_in(&self, pool: PoolId) -> impl Iterator<Item = &Volume> {
+        self.volumes.find(VolumeTerm::Pool(pool))
+    }
+
+    /// The volumes with a replica on `node`.
+    pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        let pools = self.pools.values().filter(|pool| pool.node == node);
+        let mut volumes: Vec<&Volume> = pools.flat_map(|pool| self.volumes_in(pool.id)).collect();
+        volumes.sort_by_key(|volume| volume.id);
+        volumes.dedup_by_key(|volume| volume.id);
+        volumes.into_iter()
+    }
+
+    /// The volumes with a replica that is missing, has failed or is out of sync.
+    pub fn degraded_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.find(VolumeTerm::Degraded)
+    }
+
+    /// The snapshots of a volume.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.volumes.find(VolumeTerm::SnapshotOf(volume))
+    }
+
+    /// The volumes that `op` migrates, alone or with a VM.
+    pub fn migrating_volumes(&self, op: OpId) -> impl Iterator<Item = &Volume> {
+        self.volumes.find(VolumeTerm::Migrating).filter(move |it| it.moving.is_some_and(|moving| moving.op == op))
+    }
+
+    /// The operations that have not ended.
+    pub fn active_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.find(OperationTerm::Active)
+    }
+
+    /// The operations that wait for their turn.
+    pub fn queued_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.find(OperationTerm::Queued)
+    }
+
+    /// The retained events with a higher number than this, oldest first.
+    pub fn events_after(&self, number: u64) -> impl DoubleEndedIterator<Item = &ClusterEvent> + Clone {
+        self.events.newest(usize::try_from(self.last_event.saturating_sub(number)).unwrap_or(usize::MAX))
+    }
+}

@@ -1,0 +1,185 @@
+//! A table that also finds its rows by their content.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::{fmt, ops::Deref};
+
+use imbl::OrdSet;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::Table;
+
+/// A row of an [`IndexedTable`].
+pub trait Indexed: Clone {
+    /// A property by which rows are found.
+    type Term: Ord + Clone;
+
+    /// The terms under which this row is found.
+    fn terms(&self) -> Vec<Self::Term>;
+}
+
+/// A [`Table`] with an index that is always current. The index is not stored.
+#[derive(Clone)]
+pub struct IndexedTable<K, V: Indexed> {
+    rows: Table<K, V>,
+    /// `None` occurs only in queries, where it sorts before all keys.
+    index: OrdSet<(V::Term, Option<K>)>,
+    /// The row that was last lent out by [`Self::get_mut`], with the terms that the index still has for it.
+    lent: Option<(K, Arc<[V::Term]>)>,
+}
+
+impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
+    /// The rows with this term, ordered by key.
+    pub fn find(&self, term: V::Term) -> impl Iterator<Item = &V> + use<'_, K, V> {
+        let lent = self.lent.as_ref().map(|(key, _)| *key);
+        let indexed = self.index.range((term.clone(), None)..).take_while(|(other, _)| *other == term);
+        let mut keys: Vec<K> = indexed.filter_map(|(_, key)| key.filter(|key| Some(*key) != lent)).collect();
+        if let Some(lent) = lent.filter(|key| self.rows.get(key).is_some_and(|row| row.terms().contains(&term))) {
+            keys.insert(keys.partition_point(|key| *key < lent), lent);
+        }
+        keys.into_iter().filter_map(|key| self.rows.get(&key))
+    }
+
+    /// The row with this key, for changing it.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        if self.lent.as_ref().is_none_or(|(lent, _)| lent != key) {
+            self.update_index();
+            self.lent = Some((*key, self.rows.get(key)?.terms().into()));
+        }
+        self.rows.get_mut(key)
+    }
+
+    /// Adds or replaces a row.
+    pub fn insert(&mut self, key: K, value: V) {
+        self.remove(&key);
+        self.reindex(key, &[], value.terms());
+        self.rows.insert(key, value);
+    }
+
+    /// Removes a row, and returns it.
+    pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
+        self.update_index();
+        let removed = self.rows.remove(key)?;
+        self.reindex(*key, &removed.terms(), Vec::new());
+        Some(removed)
+    }
+
+    /// Indexes the row that was lent out, which only makes queries faster.
+    pub(crate) fn update_index(&mut self) {
+        if let Some((key, old)) = self.lent.take() {
+            self.reindex(key, &old, self.rows.get(&key).map(V::terms).unwrap_or_default());
+        }
+    }
+
+    fn reindex(&mut self, key: K, old: &[V::Term], new: Vec<V::Term>) {
+        for term in old.iter().filter(|term| !new.contains(term)) {
+            self.index.remove(&(term.clone(), Some(key)));
+        }
+        for term in new.into_iter().filter(|term| !old.contains(term)) {
+            self.index.insert((term, Some(key)));
+        }
+    }
+}
+
+impl<K, V: Indexed> Deref for IndexedTable<K, V> {
+    type Target = Table<K, V>;
+
+    fn deref(&self) -> &Table<K, V> {
+        &self.rows
+    }
+}
+
+impl<K: Ord + Copy, V: Indexed> From<Table<K, V>> for IndexedTable<K, V> {
+    fn from(rows: Table<K, V>) -> Self {
+        let terms = rows.iter().flat_map(|(key, row)| row.terms().into_iter().map(|term| (term, Some(*key))));
+        // A tree is built much faster from sorted entries.
+        let mut terms: Vec<_> = terms.collect();
+        terms.sort_unstable();
+        terms.dedup();
+        Self { rows, index: terms.into_iter().collect(), lent: None }
+    }
+}
+
+impl<K, V: Indexed> Default for IndexedTable<K, V> {
+    fn default() -> Self {
+        Self { rows: Table::default(), index: OrdSet::new(), lent: None }
+    }
+}
+
+impl<K: Ord + Copy, V: Indexed + PartialEq> PartialEq for IndexedTable<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.rows == other.rows
+    }
+}
+
+impl<K: Ord + Copy, V: Indexed + Eq> Eq for IndexedTable<K, V> {}
+
+impl<K: Ord + Copy + fmt::Debug, V: Indexed + fmt::Debug> fmt::Debug for IndexedTable<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.rows.fmt(f)
+    }
+}
+
+impl<K: Ord + Copy, V: Indexed> FromIterator<(K, V)> for IndexedTable<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(rows: I) -> Self {
+        Table::from_iter(rows).into()
+    }
+}
+
+impl<K: Ord + Copy + Serialize, V: Indexed + Serialize> Serialize for IndexedTable<K, V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.rows.serialize(serializer)
+    }
+}
+
+impl<'de, K: Ord + Copy + Deserialize<'de>, V: Indexed + Deserialize<'de>> Deserialize<'de> for IndexedTable<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Table::deserialize(deserializer).map(Self::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{collections::BTreeMap, vec};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl Indexed for u8 {
+        type Term = u8;
+
+        fn terms(&self) -> Vec<u8> {
+            vec![self % 4, self / 64]
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn index_and_differences_agree_with_a_plain_map(
+            initial in proptest::collection::btree_map(0..600_u16, any::<u8>(), 0..500),
+            steps in proptest::collection::vec((0..4, 0..600_u16, any::<u8>()), 0..200),
+        ) {
+            let (mut table, mut model): (IndexedTable<u16, u8>, _) = (initial.clone().into_iter().collect(), initial);
+            let (mut earlier, mut touched) = (table.clone(), BTreeMap::new());
+            for (kind, key, value) in steps {
+                let before = model.get(&key).copied();
+                match kind {
+                    0 => drop((table.insert(key, value), model.insert(key, value))),
+                    1 => drop((table.remove(&key), model.remove(&key))),
+                    2 => table.get_mut(&key).into_iter().chain(model.get_mut(&key)).for_each(|row| *row = value),
+                    _ => (earlier, touched) = (table.clone(), BTreeMap::new()),
+                }
+                if kind < 3 {
+                    touched.entry(key).or_insert(before);
+                }
+
+                let term = value % 4;
+                prop_assert!(table.find(term).eq(model.values().filter(|row| row.terms().contains(&term))));
+                let expected = touched.iter().map(|(key, then)| (*key, [then.as_ref(), model.get(key)]));
+                prop_assert!(table.changed_since(&earlier).eq(expected.filter(|(_, rows)| *rows != [None, None])));
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! A first-in, first-out queue whose clones share their items.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::Table;
+
+/// A queue that is cheap to clone.
+#[derive(Clone)]
+pub struct Queue<T>(Table<usize, T>);
+
+impl<T: Clone> Queue<T> {
+    /// The number of items.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// True if it has no items.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The oldest item.
+    #[must_use]
+    pub fn front(&self) -> Option<&T> {
+        self.0.first().map(|(_, item)| item)
+    }
+
+    /// The newest item.
+    #[must_use]
+    pub fn back(&self) -> Option<&T> {
+        self.0.last().map(|(_, item)| item)
+    }
+
+    /// The items, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator + Clone {
+        self.0.values()
+    }
+
+    /// The newest `count` items, oldest first.
+    pub fn newest(&self, count: usize) -> impl DoubleEndedIterator<Item = &T> + Clone {
+        self.0.values_from(self.end().saturating_sub(count))
+    }
+
+    /// Appends an item.
+    pub fn push_back(&mut self, item: T) {
+        self.0.insert(self.end(), item);
+    }
+
+    /// Removes the oldest item.
+    pub fn pop_front(&mut self) -> Option<Arc<T>> {
+        self.0.remove(&self.0.first()?.0)
+    }
+
+    fn end(&self) -> usize {
+        self.0.last().map_or(0, |(position, _)| position + 1)
+    }
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Self(Table::default())
+    }
+}
+
+impl<T: Clone + PartialEq> PartialEq for Queue<T> {
+    fn eq(&self, other: &Self) -> bool {
+        // Positions start from 0 again in a decoded queue.
+        if self.end() == other.end() { self.0 == other.0 } else { self.iter().eq(other.iter()) }
+    }
+}
+
+impl<T: Clone + Eq> Eq for Queue<T> {}
+
+impl<T: Clone + fmt::Debug> fmt::Debug for Queue<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl<T: Clone> FromIterator<T> for Queue<T> {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        Self(items.into_iter().enumerate().collect())
+    }
+}
+
+impl<T: Clone + Serialize> Serialize for Queue<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter())
+    }
+}
+
+impl<'de, T: Clone + Deserialize<'de>> Deserialize<'de> for Queue<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Vec::deserialize(deserializer)?.into_iter().collect())
+    }
+}

@@ -1,0 +1,160 @@
+//! The lists that grow with the cluster: VMs, volumes and events. Their views are built outside the runtime.
+
+use std::{num::NonZeroUsize, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode, EventView, EventsQuery, EventsView, ListQuery, SearchWords, VmView, VolumeView};
+use pollux_http::blocking;
+use pollux_state::{ClusterState, event::ClusterEvent, id::NodeId};
+
+use crate::{
+    api_helpers::{DaemonApiService, READ_MS_MAX},
+    name_lookup::{find_node, find_vm},
+    peers::{rpc::VmRuntimeStatus, status_queries::StatusQuery},
+    storage,
+    views::ApiViewBuilder,
+};
+
+impl DaemonApiService {
+    pub(crate) async fn list_vms(&self, query: &ListQuery) -> Result<Vec<VmView>, ApiError> {
+        let (state, query) = (self.applied(), query.clone());
+        let (node, listed) = (node_filter(&state, query.node.as_deref())?, state.clone());
+        let (ids, live) = blocking(move || {
+            let vms = listed.vms.values().filter(|vm| node.is_none_or(|node| vm.location() == node));
+            let page = query.page(vms, |vm| &vm.spec.name);
+            (page.iter().map(|vm| vm.id).collect::<Vec<_>>(), StatusQuery::of_vms(page))
+        })
+        .await?;
+        let (mut live, consensus) = (live.send(&self.0).await, self.consensus().status());
+        blocking(move || {
+            let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: None };
+            let vms = ids.iter().filter_map(|id| state.vms.get(id));
+            vms.map(|vm| builder.vm(vm, live.remove(&vm.id).unwrap_or_else(|| VmRuntimeStatus::unreported(vm))))
+                .collect()
+        })
+        .await
+    }
+
+    pub(crate) async fn list_volumes(&self, query: &ListQuery) -> Result<Vec<VolumeView>, ApiError> {
+        let (state, query, down) = (self.applied(), query.clone(), self.down().await);
+        let (node, listed, skipped) = (node_filter(&state, query.node.as_deref())?, state.clone(), down.clone());
+        let (ids, live) = blocking(move || {
+            let volumes: Vec<_> = match node {
+                Some(node) => listed.volumes_on(node).collect(),
+                None => listed.volumes.values().collect(),
+            };
+            let page = query.page(volumes.into_iter().filter(|it| it.snapshot.is_none()), |it| &it.name);
+            (page.iter().map(|it| it.id).collect::<Vec<_>>(), StatusQuery::of_volumes(&listed, page, &skipped))
+        })
+        .await?;
+        let live = live.send(&self.0).await;
+        blocking(move || {
+            let volumes = ids.iter().filter_map(|id| state.volumes.get(id));
+            volumes.map(|it| storage::views::volume(&state, it, &down, live.get(&it.id))).collect()
+        })
+        .await
+    }
+
+    pub(crate) async fn list_events(&self, query: &EventsQuery) -> Result<EventsView, ApiError> {
+        let mut state = self.applied();
+        // This node may briefly lag the one that issued the cursor. One linearizable read distinguishes that from
+        // another cluster's cursor, which would block until this cluster had as many events. Ordinary long polls skip
+        // the read.
+        if let Some(after) = query.after.filter(|after| *after > state.last_event)
+            && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
+        {
+            state = self.applied();
+            if after > state.last_event {
+                let message = format!("event {after} does not exist: the newest event is {}", state.last_event);
+                return Err(ApiError::new(ErrorCode::FailedPrecondition, message)
+                    .todo("the cursor belongs to another cluster; start without one"));
+            }
+        }
+        let (query, consensus) = (query.clone(), self.consensus().status());
+        blocking(move || {
+            let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: None };
+            select_events(&state, &query, |event| builder.event(event))
+        })
+        .await?
+    }
+}
+
+fn node_filter(state: &ClusterState, name: Option<&str>) -> Result<Option<NodeId>, ApiError> {
+    name.map(|name| Ok(find_node(state, name)?.id)).transpose()
+}
+
+/// Numbers have no gaps, so the count of dropped events is known.
+fn select_events(
+    state: &ClusterState,
+    query: &EventsQuery,
+    view: impl Fn(&ClusterEvent) -> EventView,
+) -> Result<EventsView, ApiError> {
+    let node = node_filter(state, query.node.as_deref())?;
+    let vm = query.vm.as_deref().map(|name| find_vm(state, name).map(|vm| vm.id)).transpose()?;
+    let words = SearchWords::new(query.search.as_deref().unwrap_or_default());
+    let (after, limit) = (query.after.unwrap_or_default(), query.limit.map_or(usize::MAX, NonZeroUsize::get));
+    let newest = query.before.map_or(state.last_event, |before| before.saturating_sub(1).min(state.last_event));
+    let matching = state
+        .events_after(after)
+        .filter(|it| it.number <= newest && node.is_none_or(|_| it.node == node) && vm.is_none_or(|_| it.vm == vm))
+        .map(view)
+        .filter(|it| words.matches(|| format!("{} {}", it.text, it.user.as_deref().unwrap_or_default())));
+    let Some(after) = query.after else {
+        let mut events: Vec<EventView> = matching.rev().take(limit).collect();
+        events.reverse();
+        return Ok(EventsView { cursor: newest, missed: 0, events });
+    };
+    let events: Vec<EventView> = matching.take(limit).collect();
+    Ok(EventsView {
+        cursor: events.last().filter(|_| events.len() == limit).map_or(newest.max(after), |last| last.number),
+        missed: state.events.front().map_or(0, |oldest| oldest.number.saturating_sub(after).saturating_sub(1)),
+        events,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The cursor, the missed events and the selected ones, in a cluster that has retained events 8 to 12.
+    fn select(query: &EventsQuery) -> (u64, u64, Vec<u64>) {
+        let mut state = ClusterState { last_event: 12, ..ClusterState::default() };
+        for number in 8..=12 {
+            let text = format!("number {number} is {}", if number % 2 == 0 { "even" } else { "odd" });
+            let (node, vm, op, volume, user, notice) = Default::default();
+            state.events.push_back(ClusterEvent { number, at: 0, node, vm, op, volume, user, text, notice });
+        }
+        let view = |event: &ClusterEvent| {
+            let (node, vm, operation, user) = Default::default();
+            EventView { number: event.number, at: 0, node, vm, operation, text: event.text.clone(), user }
+        };
+        let found = select_events(&state, query, view).unwrap();
+        (found.cursor, found.missed, found.events.iter().map(|event| event.number).collect())
+    }
+
+    fn query(after: Option<u64>, before: Option<u64>, limit: usize, search: &str) -> EventsQuery {
+        EventsQuery {
+            after,
+            before,
+            limit: NonZeroUsize::new(limit),
+            search: Some(search.into()),
+            ..EventsQuery::default()
+        }
+    }
+
+    #[test]
+    fn the_cursor_resumes_and_counts_missed_events() {
+        assert_eq!(select(&query(None, None, 0, "")), (12, 0, vec![8, 9, 10, 11, 12]));
+        assert_eq!(select(&query(Some(0), None, 2, "")), (9, 7, vec![8, 9]));
+        assert_eq!(select(&query(Some(6), None, 1, "")), (8, 1, vec![8]));
+        assert_eq!(select(&query(Some(9), None, 5, "")), (12, 0, vec![10, 11, 12]));
+        assert_eq!(select(&query(Some(12), None, 0, "")), (12, 0, vec![]));
+        assert_eq!(select(&query(Some(13), None, 0, "")), (13, 0, vec![]), "this node lags the cursor");
+    }
+
+    #[test]
+    fn filtered_pages_go_back_in_time_and_the_cursor_passes_other_events() {
+        assert_eq!(select(&query(None, None, 2, "is EVEN")).2, [10, 12]);
+        assert_eq!(select(&query(None, Some(10), 2, "is EVEN")).2, [8]);
+        assert_eq!(select(&query(Some(9), None, 0, "odd")), (12, 0, vec![11]));
+    }
+}

@@ -1,0 +1,121 @@
+//! Builds the response to `cluster status`: it gathers the nodes' reports, and evaluates them outside the runtime.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_api::{ApiError, ClusterView, NodeView, Problem};
+use pollux_healing::Observations;
+use pollux_leader::NodeHealthMap;
+use pollux_pools::PoolUsage;
+use pollux_raft::ConsensusStatus;
+use pollux_state::{ClusterState, node::Node};
+
+use super::problems;
+use crate::{
+    api_helpers::{DaemonApiService, DownNodes, READ_MS_MAX, down_nodes},
+    daemon_context::DaemonContext,
+    healing::status as healing,
+    nodes::{clock_skew, links},
+    storage::{self, LatestComparisons},
+    views::{ApiViewBuilder, unprotected},
+};
+
+/// Everything that the status is computed from.
+struct ClusterReports {
+    state: Arc<ClusterState>,
+    applied: u64,
+    consensus: ConsensusStatus,
+    quorum: bool,
+    health: NodeHealthMap,
+    seen: Observations,
+    pools: Vec<PoolUsage>,
+    compared: LatestComparisons,
+    reported: Vec<Problem>,
+}
+
+impl DaemonApiService {
+    pub(crate) async fn cluster_status(&self) -> Result<ClusterView, ApiError> {
+        let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
+        let health = if quorum { self.health().await } else { None };
+        let (view, consensus) = (self.consensus().watch().borrow().clone(), self.consensus().status());
+        let (state, down, mut seen) = (view.state, down_nodes(health.as_ref()), self.observations(&health));
+        let (pools, compared, reported) = tokio::join!(
+            self.pool_reports(&state, &seen),
+            self.comparisons(&state, &down),
+            self.reported_problems(&state, &down)
+        );
+        if !seen.nodes.is_empty() {
+            self.add_storage(&state, &pools, &mut seen).await;
+        }
+        let reports =
+            ClusterReports { state, applied: view.applied, consensus, quorum, health, seen, pools, compared, reported };
+        let daemon = self.0.clone();
+        pollux_http::blocking(move || reports.evaluate(&daemon)).await
+    }
+
+    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and
+    /// clock skew.
+    async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
+        let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
+        let requests = nodes.iter().map(|node| clock_skew::query_node(&self.0, node.id));
+        let (reports, clocks): (Vec<_>, Vec<_>) = futures::future::join_all(requests).await.into_iter().unzip();
+        let clocks = nodes.iter().zip(clocks).filter_map(|(node, ahead)| Some((node.name.clone(), ahead?))).collect();
+        let failed = nodes
+            .iter()
+            .zip(&reports)
+            .flat_map(|(node, it)| it.failed_links.iter().map(|(peer, link)| (node.id, *peer, *link)));
+        let mut found = links::problems(state, down, failed);
+        found.extend(reports.into_iter().flat_map(|reports| problems::guest_problems(state, reports)));
+        found.extend(clock_skew::problems(clocks));
+        found
+    }
+}
+
+impl ClusterReports {
+    fn evaluate(self, daemon: &DaemonContext) -> ClusterView {
+        let Self { state, applied, consensus, quorum, health, seen, pools, compared, reported } = self;
+        let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: health.as_ref() };
+        let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        let (down, space) = (down_nodes(health.as_ref()), storage::space_by_pool(&pools));
+        let planned = healing::healing_status(&state, &seen);
+        let (gaps, cannot_restart) = problems::ha_problems(&state, &down, daemon.wall.now());
+        let found = [
+            problems::collect(&state, &consensus, &nodes, quorum),
+            storage::volume_problems(&state, &down, &space),
+            planned.problems,
+            storage::failed_pool_problems(&state, &pools),
+            storage::capacity_problems(&state, &space),
+            storage::scrub_problems(&state, &compared),
+            reported,
+            gaps,
+        ];
+        let found: Vec<Problem> = found.into_iter().flatten().chain(crate::notifications::problems(&state)).collect();
+        let owners = state.vms.values().filter_map(|vm| vm.phase.owner());
+        // Without a quorum, this node can only vouch for itself.
+        let running = owners.filter(|it| !down.contains(&it.node) && (quorum || it.node == daemon.identity.node()));
+        ClusterView {
+            id: daemon.identity.cluster().to_string(),
+            healthy: found.is_empty(),
+            answered_by: daemon.identity.name().to_owned(),
+            // Without a quorum, a node keeps reporting the last leader it knew.
+            leader: consensus.leader.filter(|_| quorum).map(|leader| builder.node_name(leader)),
+            term: consensus.term,
+            quorum,
+            voters: consensus.voters.iter().map(|voter| builder.node_name(*voter)).collect(),
+            may_lose: quorum.then(|| problems::failure_tolerance(&nodes)).flatten(),
+            touched_ms: consensus.touched_ms,
+            level: state.level,
+            applied,
+            vms: state.vms.len() as u64,
+            vms_running: running.count() as u64,
+            nodes,
+            problems: found,
+            cannot_restart,
+            failovers: builder.failovers(),
+            unprotected: unprotected(state.vms.values(), pollux_agent::host_ms()),
+            healing: planned.tasks,
+            racks: healing::racks(&state, &down, &consensus.voters.iter().copied().collect()),
+            notes: healing::notes(&state, &down),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Fetches the live status of many VMs or volumes with one RPC per node.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use pollux_state::{
+    ClusterState,
+    feature_level::STATUS_BATCHES_SINCE,
+    id::{NodeId, VmId, VolumeId},
+    vm::Vm,
+    volume::Volume,
+};
+
+use crate::{
+    api_helpers::DownNodes,
+    daemon_context::DaemonContext,
+    peers::{
+        rpc::{LiveVolumeStatus, RpcMethod, VmRuntimeStatus, ask},
+        rpc_client::query,
+    },
+};
+
+/// The most objects in one RPC. That leaves 4 KiB of a response for each.
+const BATCH_MAX: usize = 256;
+
+/// The objects to ask each node about.
+pub(crate) struct StatusQuery<Id>(BTreeMap<NodeId, Vec<Id>>);
+
+impl StatusQuery<VmId> {
+    /// A query of the owners of these VMs.
+    pub(crate) fn of_vms<'a>(vms: impl IntoIterator<Item = &'a Vm>) -> Self {
+        Self::new(vms.into_iter().filter_map(|vm| Some((vm.phase.owner()?.node, vm.id))))
+    }
+
+    /// The responses. VMs whose owner does not respond are missing.
+    pub(crate) async fn send(self, daemon: &DaemonContext) -> BTreeMap<VmId, VmRuntimeStatus> {
+        self.send_as(daemon, ask::VmStatus, ask::VmStatuses).await.into_iter().collect()
+    }
+}
+
+impl StatusQuery<VolumeId> {
+    /// A query of the writers of these volumes, unless they are down.
+    pub(crate) fn of_volumes<'a>(
+        state: &ClusterState,
+        volumes: impl IntoIterator<Item = &'a Volume>,
+        down: &DownNodes,
+    ) -> Self {
+        let writer = |volume| state.writer(volume).filter(|it| state.is_current(*it) && !down.contains(&it.node));
+        Self::new(volumes.into_iter().filter_map(|volume| Some((writer(volume)?.node, volume.id))))
+    }
+
+    /// The responses for the volumes that are in use.
+    pub(crate) async fn send(self, daemon: &DaemonContext) -> BTreeMap<VolumeId, LiveVolumeStatus> {
+        let responses = self.send_as(daemon, ask::Volume, ask::Volumes).await;
+        responses.into_iter().filter_map(|(id, status)| Some((id, status?))).collect()
+    }
+}
+
+impl<Id: Copy> StatusQuery<Id> {
+    fn new(objects: impl Iterator<Item = (NodeId, Id)>) -> Self {
+        let mut by_node = BTreeMap::<NodeId, Vec<Id>>::new();
+        objects.for_each(|(node, id)| by_node.entry(node).or_default().push(id));
+        Self(by_node)
+    }
+
+    async fn send_as<One: RpcMethod, Many: RpcMethod<Response = Vec<One::Response>>>(
+        self,
+        daemon: &DaemonContext,
+        one: fn(Id) -> One,
+        many: fn(Vec<Id>) -> Many,
+    ) -> Vec<(Id, One::Response)> {
+        let size = if daemon.applied().level >= STATUS_BATCHES_SINCE { BATCH_MAX } else { 1 };
+        let mut queries = Vec::new();
+        for (node, ids) in self.0 {
+            for batch in ids.chunks(size).map(<[Id]>::to_vec).collect::<Vec<_>>() {
+                queries.push(async move {
+                    let responses = match batch[..] {
+                        [id] => Vec::from_iter(query(daemon, node, one(id)).await),
+                        _ => query(daemon, node, many(batch.clone())).await.unwrap_or_default(),
+                    };
+                    batch.into_iter().zip(responses)
+                });
+            }
+        }
+        join_all(queries).await.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,21 @@
+//! The filters of `vm list` and `volume list`.
+
+use clap::Args;
+use pollux_api::ListQuery;
+
+/// Filters of a list.
+#[derive(Debug, Args)]
+pub(crate) struct ListFilterArgs {
+    /// List only those whose name contains this text.
+    #[arg(long, value_name = "TEXT")]
+    name: Option<String>,
+    /// List only those on this node.
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl From<ListFilterArgs> for ListQuery {
+    fn from(ListFilterArgs { name, node }: ListFilterArgs) -> Self {
+        Self { name, node, ..Self::default() }
+    }
+}

@@ -1,0 +1,82 @@
+//! The search box, and tables that are too long for one page.
+
+use std::num::NonZeroUsize;
+
+use maud::{Markup, html};
+use pollux_api::{SearchWords, request_codec::segment};
+use serde::Deserialize;
+
+/// The rows, or events, on one page.
+pub(crate) const PAGE_ROWS: NonZeroUsize = NonZeroUsize::new(200).expect("not zero");
+/// The most problems or tasks on a page. The loss of a rack causes thousands.
+const EXCERPT_ROWS: usize = 20;
+
+/// The query of a page's address.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PageQuery {
+    /// The text in the search box.
+    pub(crate) q: String,
+    /// The page of the VM table, from 1.
+    pub(crate) page: usize,
+    /// Only events before this number.
+    pub(crate) before: Option<u64>,
+}
+
+impl PageQuery {
+    pub(crate) fn words(&self) -> SearchWords {
+        SearchWords::new(&self.q)
+    }
+
+    /// A link to the same search with another parameter.
+    pub(crate) fn link(&self, text: &str, key: &str, value: impl std::fmt::Display) -> Markup {
+        html! { a href={ "?" @if !self.q.is_empty() { "q=" (segment(&self.q)) "&" } (key) "=" (value.to_string()) } { (text) } }
+    }
+
+    /// The requested page of `rows`, and the links to its neighbours. A page beyond the end is the last one.
+    pub(crate) fn page_of<'a, T>(&self, rows: &'a [T]) -> (&'a [T], Markup) {
+        let size = PAGE_ROWS.get();
+        let pages = rows.len().div_ceil(size).max(1);
+        let page = self.page.clamp(1, pages);
+        let (first, end) = ((page - 1) * size, rows.len().min(page * size));
+        let links = html! { @if pages > 1 { nav.pager aria-label="Pages of the table" {
+            @if page > 1 { (self.link("Previous", "page", page - 1)) }
+            span { (first + 1) " to " (end) " of " (rows.len()) }
+            @if page < pages { (self.link("Next", "page", page + 1)) }
+        } } };
+        (&rows[first..end], links)
+    }
+
+    /// The search box. Its script puts the text into the address, and fetches the page again.
+    pub(crate) fn search_box(&self, label: &str, found: &str) -> Markup {
+        html! { search #search {
+            input #search-text type="search" value=(self.q) aria-label=(label) placeholder=(label) data-keep;
+            span role="status" { @if !self.words().is_empty() { (found) } }
+        } }
+    }
+}
+
+/// The first of `rows`, and a note on the others, which `command` lists.
+pub(crate) fn excerpt<'a, T>(rows: &'a [T], command: &str) -> (&'a [T], Markup) {
+    let (shown, others) = rows.split_at(rows.len().min(EXCERPT_ROWS));
+    (shown, html! { @if !others.is_empty() { p.none { "And " (others.len()) " more: see " code { (command) } "." } } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_keep_the_search_and_stay_within_the_rows() {
+        let rows: Vec<usize> = (0..450).collect();
+        let page = |page| {
+            let (rows, links) = PageQuery { q: "a&b".into(), page, before: None }.page_of(&rows);
+            (rows[0], rows.len(), links.into_string())
+        };
+        let (first, count, links) = page(2);
+        assert_eq!((first, count), (200, 200));
+        assert!(links.contains("201 to 400 of 450") && links.contains(r#""?q=a%26b&amp;page=3""#), "{links}");
+        assert_eq!((page(0).0, page(usize::MAX).0, page(3).1), (0, 400, 50));
+        assert_eq!(PageQuery::default().page_of(&rows[..0]).1.into_string(), "");
+    }
+}

@@ -1,0 +1,97 @@
+//! `scale`: a cluster of 100 hosts with thousands of VMs, on one machine.
+//!
+//! Five daemons are real. They vote, keep their logs on disk, and are drained, so that they run no VMs. This process
+//! plays the other hosts over QUIC ([`played_host`]): they have no QEMU and no disks. Each of the five racks has one of
+//! the voters. Every VM has a NIC, restart protection, and two volumes with replicas in two racks.
+
+mod cluster;
+mod etcd;
+mod failures;
+mod played_host;
+mod played_rpcs;
+mod quiet_cluster;
+pub(crate) mod report;
+mod throughput;
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::Result;
+use clap::Args;
+use pollux_lab::Lab;
+use tokio::runtime::Runtime;
+
+use self::{
+    cluster::{LargeCluster, VOTERS},
+    report::{Goal, ScaleRow},
+    throughput::CLIENTS,
+};
+use crate::testbed::BenchWorkspace;
+
+#[derive(Args)]
+pub(crate) struct ScaleBenchOptions {
+    /// The number of running VMs; may be given several times.
+    #[arg(long, default_values_t = [500, 5_000, 8_000], value_parser = clap::value_parser!(u32).range(1..=8_000))]
+    vms: Vec<u32>,
+    /// The number of hosts, including the five real ones.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(15..=250))]
+    hosts: u16,
+    /// Measurements of each speed.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    runs: u32,
+    /// The duration of each measurement of changes per second.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// The etcd server.
+    #[arg(long, env = "ETCD", default_value = "/usr/bin/etcd")]
+    etcd: PathBuf,
+}
+
+/// Measures a new cluster of each size.
+pub(crate) fn run(workspace: &BenchWorkspace, options: &ScaleBenchOptions) -> Result<Vec<ScaleRow>> {
+    let mut rows = Vec::new();
+    for vms in options.vms.iter().copied() {
+        eprintln!("bench: {} hosts and {vms} VMs", options.hosts);
+        let lab = workspace.lab_up(VOTERS, 1)?;
+        // The runtime's threads inherit the namespace, and with it the nodes' network.
+        let measure = || Runtime::new()?.block_on(Box::pin(measure(workspace, &lab, options, vms)));
+        rows.extend(lab.host("n1")?.in_netns(measure)??);
+        Lab::down(lab.name())?;
+    }
+    Ok(rows)
+}
+
+async fn measure(
+    workspace: &BenchWorkspace,
+    lab: &Lab,
+    options: &ScaleBenchOptions,
+    vms: u32,
+) -> Result<Vec<ScaleRow>> {
+    let (runs, time) = (options.runs, Duration::from_secs(options.seconds));
+    // First, while no played host competes for the CPUs.
+    let puts = etcd::puts_per_s(lab, &options.etcd, runs, time).await?;
+    let cluster = LargeCluster::form(workspace, lab, options.hosts).await?;
+    let empty = throughput::measure(&cluster, runs, time).await?;
+    cluster.populate(vms).await?;
+    let full = throughput::measure(&cluster, runs, time).await?;
+
+    let mut figures = Vec::new();
+    for (at, clients) in CLIENTS.into_iter().enumerate() {
+        figures.push((format!("etcd's puts per second, {clients} clients"), puts[at], None));
+        for (what, full, empty) in [("API changes", full.api, empty.api), ("hosts' proposals", full.hosts, empty.hosts)]
+        {
+            let name = format!("{what}, {clients} clients");
+            figures.extend([
+                (format!("{name}: per second"), full[at], None),
+                (format!("{name}: x an empty cluster"), full[at] / empty[at], Some(Goal::AtLeast(0.8))),
+                (format!("{name}: x etcd"), full[at] / puts[at], Some(Goal::AtLeast(1.0))),
+            ]);
+        }
+    }
+    figures.push(("VMs created with a volume: per second".into(), full.creations, None));
+    figures.push(("VMs created with a volume: x an empty cluster".into(), full.creations / empty.creations, None));
+    figures.extend(quiet_cluster::reads(&cluster, runs).await?);
+    figures.extend(quiet_cluster::idle_daemons(&cluster).await?);
+    figures.extend(failures::power_cut(&cluster).await?);
+    figures.extend(failures::rack_loss(&cluster).await?);
+    Ok(figures.into_iter().map(|(metric, value, goal)| ScaleRow { vms, metric, value, goal }).collect())
+}

@@ -1,0 +1,125 @@
+//! The peer: five members of etcd with its default settings, in the voters' namespaces and on their file system.
+
+use std::{path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use bytes::{BufMut, Bytes};
+use h2::client::SendRequest;
+use pollux_bench::ChildGuard;
+use pollux_lab::Lab;
+use tokio::net::TcpStream;
+
+use super::{
+    cluster::retry,
+    throughput::{CLIENTS, PerClients, rate},
+};
+
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+/// About the size of a proposal.
+const VALUE: [u8; 100] = [b'x'; 100];
+
+/// The puts per second. Each client has its own connection to the leader, and its own key.
+pub(super) async fn puts_per_s(lab: &Lab, etcd: &Path, runs: u32, time: Duration) -> Result<PerClients> {
+    let nodes = lab.status()?.nodes;
+    let url = |node: &pollux_lab::LabNodeStatus, port| format!("http://{}:{port}", node.address.ip());
+    let all: Vec<String> = nodes.iter().map(|node| format!("{}={}", node.name, url(node, PEER_PORT))).collect();
+    let mut members = Vec::new();
+    for node in &nodes {
+        let mut command = lab.host(&node.name)?.command(&[etcd]);
+        command.args(["--name", &node.name, "--initial-cluster", &all.join(",")]);
+        command.args([
+            "--listen-peer-urls",
+            &url(node, PEER_PORT),
+            "--initial-advertise-peer-urls",
+            &url(node, PEER_PORT),
+        ]);
+        command.args([
+            "--listen-client-urls",
+            &url(node, CLIENT_PORT),
+            "--advertise-client-urls",
+            &url(node, CLIENT_PORT),
+        ]);
+        command.arg("--data-dir").arg(node.dir.join("etcd")).stderr(Stdio::null());
+        members.push(ChildGuard(command.spawn().with_context(|| format!("cannot run {}", etcd.display()))?));
+    }
+    let addresses: Vec<String> = nodes.iter().map(|node| format!("{}:{CLIENT_PORT}", node.address.ip())).collect();
+    let leader = retry("a leader of etcd", async || {
+        for address in &addresses {
+            if is_leader(&EtcdClient::connect(address).await?.call("Maintenance/Status", &[]).await?) {
+                return Ok(address);
+            }
+        }
+        anyhow::bail!("no member leads")
+    })
+    .await?;
+    let mut rates = PerClients::default();
+    for (rate_of, count) in rates.iter_mut().zip(CLIENTS) {
+        let clients = futures::future::try_join_all((0..count).map(|_| EtcdClient::connect(leader))).await?;
+        *rate_of =
+            rate(count, runs, time, async |client, _| clients[client].put(&format!("vm-{client}")).await).await?;
+    }
+    Ok(rates)
+}
+
+/// A gRPC connection. Generated clients need a protobuf compiler, which two small messages do not justify.
+struct EtcdClient {
+    address: String,
+    sender: SendRequest<Bytes>,
+}
+
+impl EtcdClient {
+    async fn connect(address: &str) -> Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let (sender, connection) = h2::client::handshake(stream).await?;
+        // It ends when the sender is dropped.
+        tokio_util::task::TaskTracker::new().spawn(connection);
+        Ok(Self { address: address.to_owned(), sender })
+    }
+
+    async fn put(&self, key: &str) -> Result<()> {
+        let field =
+            |number: u8, bytes: &[u8]| anyhow::Ok([&[number << 3 | 2, u8::try_from(bytes.len())?], bytes].concat());
+        self.call("KV/Put", &[field(1, key.as_bytes())?, field(2, &VALUE)?].concat()).await.map(drop)
+    }
+
+    async fn call(&self, method: &str, message: &[u8]) -> Result<Vec<u8>> {
+        let request = hyper::Request::post(format!("http://{}/etcdserverpb.{method}", self.address));
+        let request = request.header("content-type", "application/grpc").header("te", "trailers").body(())?;
+        let mut frame = vec![0];
+        frame.put_u32(message.len().try_into()?);
+        frame.put_slice(message);
+        let (response, mut stream) = self.sender.clone().ready().await?.send_request(request, false)?;
+        stream.send_data(frame.into(), true)?;
+        let (mut body, mut reply) = (response.await?.into_body(), Vec::new());
+        while let Some(data) = body.data().await.transpose()? {
+            body.flow_control().release_capacity(data.len())?;
+            reply.put(data);
+        }
+        let trailers = body.trailers().await?.unwrap_or_default();
+        ensure!(trailers.get("grpc-status").is_some_and(|it| it == "0"), "etcd refused {method}: {trailers:?}");
+        Ok(reply.get(5..).unwrap_or_default().to_vec())
+    }
+}
+
+/// True if a `StatusResponse` names its own member (field 2 of field 1) as the leader (field 4).
+fn is_leader(status: &[u8]) -> bool {
+    let member = field(status, 1).and_then(|header| field(header, 2));
+    member.is_some() && member == field(status, 4)
+}
+
+/// The bytes of a field in a protobuf message that has only integers and short strings.
+fn field(mut message: &[u8], number: u8) -> Option<&[u8]> {
+    loop {
+        let (tag, rest) = message.split_first()?;
+        let (value, rest) = match tag & 7 {
+            0 => rest.split_at(rest.iter().position(|byte| *byte < 0x80)? + 1),
+            _ => rest.get(1..)?.split_at_checked(usize::from(*rest.first()?))?,
+        };
+        if tag >> 3 == number {
+            return Some(value);
+        }
+        message = rest;
+    }
+}

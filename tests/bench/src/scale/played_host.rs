@@ -1,0 +1,218 @@
+//! A host without QEMU and disks, with its own certificate and QUIC endpoint.
+//!
+//! It sends the heartbeats, lease renewals and proposals that a daemon would send. Its replicas are created and
+//! resynced at once, and its VMs boot at once.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use pollux_link::{LinkFault, LinkFaultDirection, LinkFaultKind, NodeTlsIdentity, QuicEndpoint, QuicEndpointOptions};
+use pollux_raft::{
+    HEARTBEAT_INTERVAL,
+    stand_in::{StandIn, StandInLog},
+};
+use pollux_state::{
+    ApplyOutcome, ClusterState, Command, Proposal, VmCommand, VolumeCommand,
+    id::{NodeId, OpId, Owner},
+    limits::CONFIRMATION_AGE_MS,
+    node::HostCapabilities,
+    vm::{DesiredVmState, Vm},
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, MissedTickBehavior, interval, sleep},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::played_rpcs::{PlayedService, now_ms};
+
+/// The daemon's intervals and timeouts.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What all played hosts share.
+#[derive(Default)]
+pub(super) struct PlayedWorld {
+    pub(super) log: Arc<StandInLog>,
+    /// The hosts without power. A writer would notice that its replicas there do not respond.
+    pub(super) off: Mutex<BTreeSet<NodeId>>,
+    /// They end with the runtime.
+    pub(super) tasks: TaskTracker,
+}
+
+impl PlayedWorld {
+    pub(super) fn state(&self) -> Arc<ClusterState> {
+        self.log.watch().borrow().state.clone()
+    }
+}
+
+pub(super) struct PlayedHost {
+    pub(super) name: String,
+    pub(super) node: NodeId,
+    /// Notified when it may have something to do.
+    pub(super) affected: Notify,
+    /// The longest time between two renewals of its leases.
+    pub(super) longest_lease_gap: Mutex<Duration>,
+    facts: HostCapabilities,
+    consensus: Arc<StandIn>,
+    endpoint: QuicEndpoint,
+    world: Arc<PlayedWorld>,
+    power: Mutex<CancellationToken>,
+}
+
+impl PlayedHost {
+    pub(super) fn bind(
+        identity: NodeTlsIdentity,
+        address: SocketAddr,
+        facts: HostCapabilities,
+        world: Arc<PlayedWorld>,
+    ) -> Result<Arc<Self>> {
+        let (name, node) = (identity.name().to_owned(), identity.node());
+        let consensus = Arc::new(StandIn::new(world.log.clone()));
+        let service = PlayedService { node, consensus: consensus.clone(), log: world.log.clone() };
+        let endpoint = QuicEndpoint::bind(QuicEndpointOptions::new(address, identity), Arc::new(service))?;
+        let (affected, longest_lease_gap, power) = Default::default();
+        Ok(Arc::new(Self { name, node, affected, longest_lease_gap, facts, consensus, endpoint, world, power }))
+    }
+
+    /// Starts a new incarnation, which has no connections.
+    pub(super) fn power_on(self: &Arc<Self>) {
+        // Before the network is back, so that no peer is told.
+        self.world.state().nodes.keys().for_each(|node| self.endpoint.forget(*node));
+        self.endpoint.clear_fault();
+        self.world.off.lock().remove(&self.node);
+        let (this, power) = (self.clone(), CancellationToken::new());
+        *self.power.lock() = power.clone();
+        self.world.tasks.spawn(power.run_until_cancelled_owned(async move {
+            let me = this.begin_incarnation().await;
+            tokio::join!(this.send_heartbeats(me), this.renew_leases(me), this.work(me));
+        }));
+    }
+
+    /// Falls silent, without closing its connections.
+    pub(super) fn power_off(&self) {
+        let (kind, direction) = (LinkFaultKind::Cut, LinkFaultDirection::Both);
+        let until = Instant::now() + Duration::from_secs(3_600);
+        self.endpoint.inject_fault(LinkFault { kind, peers: BTreeSet::new(), direction, until });
+        self.power.lock().cancel();
+        self.world.off.lock().insert(self.node);
+    }
+
+    /// Proposes a command once.
+    pub(super) async fn commit(&self, command: Command) -> Result<ApplyOutcome> {
+        let proposal =
+            Proposal { id: OpId(rand::random()), by: self.node, at: now_ms(), user: None, trigger: None, command };
+        let applied = self.consensus.propose(&self.endpoint, proposal, PROPOSE_TIMEOUT).await;
+        let applied = applied.with_context(|| format!("a proposal of {} was not committed", self.name))?;
+        self.consensus.committed().wait_for(|committed| *committed >= applied.index).await?;
+        Ok(applied.outcome.into_result()?)
+    }
+
+    async fn begin_incarnation(&self) -> Owner {
+        loop {
+            if self.consensus.linearizable(&self.endpoint, READ_TIMEOUT).await.is_some()
+                && let Some(after) = self.world.state().nodes.get(&self.node).map(|node| node.incarnation)
+            {
+                let (address, facts) = (self.endpoint.local_address(), self.facts.clone());
+                let started = self.commit(Command::StartIncarnation { after, address, facts }).await;
+                if let Ok(ApplyOutcome::Incarnation(incarnation)) = started {
+                    return Owner { node: self.node, incarnation };
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn send_heartbeats(&self, me: Owner) {
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.consensus.send_heartbeat(&self.endpoint, me.incarnation).await;
+        }
+    }
+
+    async fn renew_leases(&self, me: Owner) {
+        let mut renewed = Instant::now();
+        loop {
+            let state = self.world.state();
+            let leased = state.vms_owned_by(me.node).filter(|vm| vm.phase.owner() == Some(me) && vm.leased);
+            let vms: Vec<_> = leased.map(|vm| (vm.id, vm.generation)).collect();
+            drop(state);
+            let (count, timeout) = (vms.len(), Duration::from_millis(CONFIRMATION_AGE_MS));
+            let is_granted = count == 0
+                || self.consensus.renew_leases(&self.endpoint, vms, timeout).await.is_some_and(|it| it.len() == count);
+            let gap = renewed.elapsed().max(*self.longest_lease_gap.lock());
+            *self.longest_lease_gap.lock() = gap;
+            if is_granted {
+                renewed = Instant::now();
+            }
+            sleep(if is_granted { RENEW_INTERVAL } else { RETRY_DELAY }).await;
+        }
+    }
+
+    async fn work(&self, me: Owner) {
+        loop {
+            let view = self.world.log.watch().borrow().clone();
+            // The shared state may be ahead of what the leader has sent to this host.
+            let _ = self.consensus.committed().wait_for(|committed| *committed >= view.applied).await;
+            let commands = next_commands(&view.state, me, &self.world.off.lock());
+            drop(view);
+            if commands.is_empty() {
+                self.affected.notified().await;
+            } else if join_all(commands.into_iter().map(|it| self.commit(it))).await.iter().any(Result::is_err) {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// The proposals that the actors and the storage of a daemon would make now.
+fn next_commands(state: &ClusterState, me: Owner, off: &BTreeSet<NodeId>) -> Vec<Command> {
+    let Some(pool) = state.pools.values().find(|pool| pool.node == me.node) else {
+        return vec![Command::AddPool { name: "main".into(), path: "/srv/main".into() }];
+    };
+    let mut commands = Vec::new();
+    for volume in state.volumes_in(pool.id) {
+        let unmade = volume.replicas.iter().filter(|(_, it)| it.pool == pool.id && !it.made);
+        commands.extend(unmade.map(|(id, _)| VolumeCommand::ReplicaMade { volume: volume.id, replica: *id }.into()));
+    }
+    for vm in state.vms_involving(me.node) {
+        let (expect, incarnation) = (vm.generation, me.incarnation);
+        if vm.phase.owner() == Some(me) {
+            commands.extend(
+                (vm.needs_lease() && !vm.leased).then(|| VmCommand::Leased { vm: vm.id, expect, incarnation }.into()),
+            );
+            commands.extend(changes_of_sets(state, vm, off));
+        } else if vm.home == me.node
+            && vm.desired == DesiredVmState::Running
+            && vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none())
+        {
+            commands.push(VmCommand::Claim { vm: vm.id, expect, incarnation }.into());
+        }
+    }
+    commands
+}
+
+/// Replicas leave the in-sync set while their host is off, and join it when that is back.
+fn changes_of_sets<'a>(
+    state: &'a ClusterState,
+    vm: &'a Vm,
+    off: &'a BTreeSet<NodeId>,
+) -> impl Iterator<Item = Command> {
+    vm.spec.disks.iter().filter_map(|disk| {
+        let it = state.volumes.get(&disk.volume)?;
+        let is_off = |replica| state.node_of_replica(it, replica).is_some_and(|node| off.contains(&node));
+        let replica = it.replicas.keys().copied().find(|id| it.set.contains(id) == is_off(*id))?;
+        let (volume, generation, version) = (it.id, it.generation, it.version);
+        Some(Command::from(if is_off(replica) {
+            VolumeCommand::LeaveSet { volume, replica, generation, version, why: "its node does not respond".into() }
+        } else {
+            VolumeCommand::JoinSet { volume, replica, generation, version }
+        }))
+    })
+}

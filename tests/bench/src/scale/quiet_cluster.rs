@@ -1,0 +1,83 @@
+//! The time of reads, and the cost of an idle daemon.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use pollux_api::{AddUser, UserRole};
+use pollux_bench::median;
+use pollux_lab::{LabDaemonState, LabNodeStatus};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    cluster::{LargeCluster, retry},
+    report::{Figure, Goal},
+};
+use crate::testbed::BenchTestbed;
+
+const IDLE_TIME: Duration = Duration::from_secs(20);
+/// `USER_HZ`, the unit of CPU times in `/proc`.
+const TICKS_PER_S: f64 = 100.0;
+
+/// Runs commands on a follower, as a user would.
+pub(super) async fn reads(cluster: &LargeCluster<'_>, runs: u32) -> Result<Vec<Figure>> {
+    let node = if cluster.leader("n1").await?.0 == "n2" { "n3" } else { "n2" };
+    let (host, api) = (cluster.lab.host(node)?, cluster.api(node)?);
+    let key = api.add_user(&AddUser { name: "bench".into(), role: UserRole::Operator }).await?.key;
+    let url = retry("the web UI", async || {
+        let port = api.access().await?.ports.into_iter().find(|port| port.node == node);
+        port.and_then(|port| port.url).context("its port is closed")
+    })
+    .await?;
+    let (pollux, key) = (cluster.workspace.programs.pollux.to_string_lossy(), format!("Authorization: Bearer {key}"));
+    let curl =
+        vec!["curl", "--silent", "--show-error", "--fail", "--insecure", "--noproxy", "*", "--header", &key, &url];
+    let goal = Some(Goal::AtMost(1.0));
+    let mut figures = Vec::new();
+    for (name, argv, expected, goal) in [
+        ("vm list", vec![&*pollux, "vm", "list"], "guest-0000", goal),
+        ("volume list", vec![&*pollux, "volume", "list"], "guest-0000-data", None),
+        ("cluster status", vec![&*pollux, "cluster", "status"], "h0", goal),
+        ("top", vec![&*pollux, "top", "--once"], "guest-0000", None),
+        ("the web UI's first page", curl, "guest-0000", goal),
+    ] {
+        let mut times = Vec::new();
+        for _ in 0..runs {
+            let started = Instant::now();
+            let output = BenchTestbed::run_on(&host, &argv)?;
+            times.push(started.elapsed().as_secs_f64());
+            ensure!(output.contains(expected), "the output of {name} lacks {expected}");
+        }
+        figures.push((format!("{name}: s"), median(times).context("there were no runs")?, goal));
+    }
+    Ok(figures)
+}
+
+/// The leader, and the costliest of the followers.
+pub(super) async fn idle_daemons(cluster: &LargeCluster<'_>) -> Result<Vec<Figure>> {
+    let (leader, nodes) = (cluster.leader("n1").await?.0, cluster.lab.status()?.nodes);
+    let (before, started) = (nodes.iter().map(usage).collect::<Result<Vec<_>>>()?, Instant::now());
+    sleep(IDLE_TIME).await;
+    let mut figures = Vec::new();
+    for (role, leads) in [("leader", true), ("follower", false)] {
+        let (mut percent, mut mib) = (0.0_f64, 0.0_f64);
+        for (node, (cpu_before, _)) in nodes.iter().zip(&before).filter(|(node, _)| (node.name == leader) == leads) {
+            let (cpu, memory) = usage(node)?;
+            (percent, mib) =
+                (percent.max(100.0 * (cpu - cpu_before) / started.elapsed().as_secs_f64()), mib.max(memory));
+        }
+        figures.push((format!("idle {role}: % of a core"), percent, Some(Goal::AtMost(2.0))));
+        figures.push((format!("idle {role}: MiB resident"), mib, Some(Goal::AtMost(300.0))));
+    }
+    Ok(figures)
+}
+
+/// A daemon's CPU seconds so far, and its resident memory in MiB.
+fn usage(node: &LabNodeStatus) -> Result<(f64, f64)> {
+    let LabDaemonState::Running { pid } = node.daemon else { anyhow::bail!("the daemon of {} has exited", node.name) };
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The fields after the command's name, which is the second.
+    let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
+    let field =
+        |number: usize| fields.get(number - 3).and_then(|it| it.parse::<f64>().ok()).context("a process has no times");
+    Ok(((field(14)? + field(15)?) / TICKS_PER_S, field(24)? / 256.0))
+}
