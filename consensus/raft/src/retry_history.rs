@@ -1,4 +1,4 @@
-//! What a proposer knows about its earlier attempts, so that a proposal takes effect once however late it is retried
+//! The history of a proposal's attempts, kept so that a proposal takes effect once however late it is retried
 //! (safety rule 2).
 //!
 //! The log remembers outcomes for a limited number of proposals. But every node applies every entry, so the proposer

@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 
 use crate::openraft_types::Entry;
 
-/// What the store has appended and applied.
+/// Counts of the entries that the store has appended, and the proposals that it has applied.
 #[derive(Debug, Default)]
 pub(crate) struct StoreActivity {
     node: u64,

@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What all played hosts share.
+/// The state that all played hosts share.
 #[derive(Default)]
 pub(super) struct PlayedWorld {
     pub(super) log: Arc<StandInLog>,
