@@ -139,7 +139,7 @@ pub struct Replica {
     /// It was added empty and has never been in sync: it holds part of the volume at best.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub filling: bool,
-    /// The time since which it is out of sync or has failed, if known.
+    /// The time at which it left the in-sync set, or failed if it is still a member; `None` also if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub degraded_since: Option<UnixMs>,
 }
@@ -373,6 +373,12 @@ impl ClusterState {
         let Some(pool) = self.pools.get(&pool) else { return alloc::format!("{pool}") };
         let node = self.node_name(pool.node);
         alloc::format!("{node}:{}", pool.name)
+    }
+
+    /// The pool of `node` that has this name or this path.
+    #[must_use]
+    pub fn conflicting_pool(&self, node: NodeId, name: &str, path: &str) -> Option<&Pool> {
+        self.pools.values().find(|pool| pool.node == node && (pool.name == name || pool.path == path))
     }
 
     /// The location of a replica of `volume`, as `NODE:POOL`.

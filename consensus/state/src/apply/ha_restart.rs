@@ -160,7 +160,7 @@ impl LogEntryApplier<'_> {
             if let Some(volume) = self.state.volumes.get_mut(&id) {
                 volume.change_set(|set| set.retain(|replica| !gone.contains(replica)));
             }
-            gone.iter().for_each(|replica| self.update_degraded_since(id, *replica));
+            gone.iter().for_each(|replica| self.record_left_set(id, *replica));
         }
     }
 }

@@ -20,13 +20,7 @@ impl LogEntryApplier<'_> {
         check_name("pool", name)?;
         check_path("path", path, POOL_PATH_MAX)?;
         self.host(node)?;
-        let same = self
-            .state
-            .pools
-            .values()
-            .filter(|pool| pool.node == node)
-            .find(|pool| pool.name == name || pool.path == path);
-        if let Some(same) = same {
+        if let Some(same) = self.state.conflicting_pool(node, name, path) {
             let location = self.state.pool_location(same.id);
             if same.name == name {
                 return Err(Refusal::NameTaken(location));
@@ -54,13 +48,7 @@ impl LogEntryApplier<'_> {
         if pool.node == by {
             return Err(Refusal::invalid("pool", format!("{was} belongs to this node already")));
         }
-        let same = self
-            .state
-            .pools
-            .values()
-            .filter(|pool| pool.node == by)
-            .find(|pool| pool.name == name || pool.path == path);
-        if let Some(same) = same {
+        if let Some(same) = self.state.conflicting_pool(by, &name, path) {
             let why = format!("it conflicts with {}; remove that pool first", self.state.pool_location(same.id));
             return Err(Refusal::invalid("pool", why));
         }
@@ -120,9 +108,9 @@ impl LogEntryApplier<'_> {
     pub(super) fn remove_node_storage(&mut self, node: NodeId) -> usize {
         let (pools, name) = (self.pools_of(node), self.node_name(node));
         let mut migrations = alloc::vec::Vec::new();
-        let affected = self.state.volumes.values().filter(|it| it.replicas.keys().any(|id| it.is_in(*id, &pools)));
+        let affected = self.state.volumes_on(node);
         let wanted: alloc::vec::Vec<_> = affected.map(|it| (it.id, self.state.wanted_replicas(it))).collect();
-        let is_held = |it: &crate::volume::Volume| it.holder.is_some_and(|hold| hold.owner.node == node);
+        let is_held = |it: &Volume| it.holder.is_some_and(|hold| hold.owner.node == node);
         let held = self.state.volumes.values().filter(|it| is_held(it)).map(|it| it.id);
         let concerned: BTreeSet<_> = held.chain(wanted.iter().map(|(id, _)| *id)).collect();
         for id in concerned {

@@ -144,8 +144,8 @@ impl LogEntryApplier<'_> {
         let version = self.volume_mut(id)?.change_set(|set| {
             set.remove(&replica);
         });
-        self.update_degraded_since(id, replica);
         if member {
+            self.record_left_set(id, replica);
             self.replica_event(id, replica, |location, volume| {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
             });
@@ -258,7 +258,16 @@ impl LogEntryApplier<'_> {
         Ok(replica)
     }
 
-    /// Call this after a replica has failed, recovered, left the set or joined it.
+    /// Records when a replica left the set, also if it had failed earlier: it has every write until now, which ranks it
+    /// among the stale copies.
+    pub(super) fn record_left_set(&mut self, id: VolumeId, replica: ReplicaId) {
+        if let Ok(it) = self.replica_mut(id, replica) {
+            it.degraded_since = None;
+        }
+        self.update_degraded_since(id, replica);
+    }
+
+    /// Call this after a replica was added, has failed, has recovered or has joined the set.
     pub(super) fn update_degraded_since(&mut self, id: VolumeId, replica: ReplicaId) {
         let now = (self.state.level >= HEALING_SINCE).then_some(self.proposal.at);
         let Some(Volume { replicas, set, .. }) = self.state.volumes.get_mut(&id) else { return };

@@ -34,6 +34,18 @@ fn lost_replica_is_removed_only_when_the_new_one_is_in_sync() {
 }
 
 #[test]
+fn failed_replica_is_stale_only_from_when_it_leaves_the_set() {
+    let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
+    cluster.accept(N2, failed(R2, "its disk is full"));
+    assert_eq!(cluster.data().replicas[&R2].degraded_since, Some(NOON));
+    cluster.now += 1_000;
+    cluster.accept(N1, leave(R2, 2, 1));
+    cluster.now += 1_000;
+    cluster.accept(N1, leave(R2, 2, 2));
+    assert_eq!(cluster.data().replicas[&R2].degraded_since, Some(NOON + 1_000));
+}
+
+#[test]
 fn replica_that_catches_up_first_ends_the_rebuild() {
     let (mut cluster, op) = rebuilding();
     cluster.accept(N1, join_set(R2, 2, 3));

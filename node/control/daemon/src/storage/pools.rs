@@ -120,8 +120,7 @@ fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(),
     if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
         find_host(state, &node.name)?;
     }
-    let mut here = state.pools.values().filter(|pool| pool.node == me);
-    let Some(same) = here.find(|pool| pool.name == name || pool.path == path) else { return Ok(()) };
+    let Some(same) = state.conflicting_pool(me, name, path) else { return Ok(()) };
     let place = state.pool_location(same.id);
     let message = if same.name == name {
         format!("pool {place} already exists, in {}", same.path)

@@ -146,8 +146,6 @@ fn replica(
 
 /// The time at which a replica left the in-sync set, if it was ever in it.
 pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId) -> Option<u64> {
-    /// Below level 7 only the events have that time, and this many are retained.
-    const EVENTS_MAX: usize = 1024;
     let replica = volume.replicas.get(&id)?;
     if replica.degraded_since.is_some() {
         return replica.degraded_since.filter(|_| replica.made && !replica.filling);
@@ -156,7 +154,8 @@ pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId)
     let of_it = |event: &&ClusterEvent| {
         event.volume == Some(volume.id) && event.node == node && frozen_reason_texts::is_replica_dropped(&event.text)
     };
-    state.events.iter().rev().take(EVENTS_MAX).find(of_it).map(|event| event.at)
+    // Below level 7 only the events have that time.
+    state.events.iter().rev().take(pollux_state::limits::ClusterLimits::at(6).events).find(of_it).map(|event| event.at)
 }
 
 /// Determines the state of a replica. The report of its own node comes first, then that of the node that uses the

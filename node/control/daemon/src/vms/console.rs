@@ -70,7 +70,7 @@ pub(crate) async fn open(
 ) -> Result<Box<dyn Duplex>, ApiError> {
     reject_on_witness(daemon, "open the console of a VM")?;
     let request = ConsoleRequest { vm: vm.id, start };
-    let node = console_node(vm);
+    let node = vm.location();
     if node == daemon.identity.node() {
         let vms = daemon.vms().ok_or_else(starting_error)?;
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
@@ -103,11 +103,6 @@ pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: 
         Ok(request) => serve(daemon, request, recv, send).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a console"),
     }
-}
-
-/// The node whose daemon has the console: the owner, or the home of a VM that does not run.
-fn console_node(vm: &Vm) -> pollux_state::id::NodeId {
-    vm.location()
 }
 
 async fn serve(
@@ -248,7 +243,7 @@ impl<'a> ConsoleSession<'a> {
 
     fn check_local(&self, state: &ClusterState) -> Result<(), ConsoleClosed> {
         let vm = state.vms.get(&self.vm).ok_or_else(|| ConsoleClosed::permanent("the VM is deleted"))?;
-        let node = console_node(vm);
+        let node = vm.location();
         if node == self.daemon.identity.node() {
             return Ok(());
         }
