@@ -23,6 +23,7 @@ disk:
 cloud-init: wire
 vnc:
 image: disk
+repository:
 volume: disk link mirror wire
 cgroup:
 qemu: cgroup wire

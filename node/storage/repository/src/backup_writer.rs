@@ -1,0 +1,239 @@
+//! Makes a backup from the chunks that have changed since an earlier one.
+//!
+//! Chunks may come in any order, repeatedly and from several threads, so that a running VM can be copied in rounds. The
+//! backup appears with its snapshot file, which is written last, and only if every chunk is in the repository.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use parking_lot::Mutex;
+use rustic_core::{Id, repofile::BlobType};
+
+use crate::{
+    blob_codec::chunk_id,
+    blob_reader::BlobReader,
+    catalog::{Backup, BackupMetadata},
+    chunk_map::{CHUNK_BYTES, ChunkMap, DISK_BYTES_MAX, ZEROS},
+    error::RepositoryError,
+    layout::{self, BackupContents},
+    lock::{LockMode, RepositoryLock},
+    pack_writer::PackWriter,
+    repository::Repository,
+};
+
+const DEFINITION_BYTES_MAX: usize = 1 << 20;
+
+/// A backup in progress. If it is dropped, the next backup reuses the packs that it has indexed.
+pub struct BackupWriter {
+    blobs: BlobReader,
+    /// The files from which `blobs` has its index.
+    index_files: BTreeSet<Id>,
+    packs: PackWriter,
+    disks: BTreeMap<String, Mutex<ChunkMap>>,
+    lock: RepositoryLock,
+}
+
+/// A disk of a [`BackupWriter`]. Ranges consist of whole chunks; the caller orders writes to the same chunk.
+#[derive(Clone, Copy)]
+pub struct DiskWriter<'a> {
+    backup: &'a BackupWriter,
+    name: &'a str,
+    map: &'a Mutex<ChunkMap>,
+}
+
+impl Repository {
+    /// Begins a backup, which keeps pruning out until it ends.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Locked`], a damaged index, or a failure of the storage.
+    pub fn begin_backup(&self) -> Result<BackupWriter, RepositoryError> {
+        let lock = self.lock(LockMode::Shared)?;
+        let mut index_files = BTreeSet::new();
+        let blobs = load_index(self, &mut index_files)?;
+        Ok(BackupWriter { blobs, index_files, packs: PackWriter::new(self), disks: BTreeMap::new(), lock })
+    }
+}
+
+/// Loads the index, and adds the files from which it may come to `files`.
+fn load_index(repository: &Repository, files: &mut BTreeSet<Id>) -> Result<BlobReader, RepositoryError> {
+    files.extend(repository.index_files()?);
+    let blobs = BlobReader::load(repository)?;
+    files.extend(repository.index_files()?);
+    Ok(blobs)
+}
+
+impl BackupWriter {
+    /// Adds a disk, which begins with the content that it has in `base`. Returns the ranges that must be written even
+    /// if they have not changed, because the base lacks them or the repository has lost them.
+    ///
+    /// # Errors
+    /// [`RepositoryError::InvalidDisk`], or a failure of the storage.
+    pub fn add_disk(
+        &mut self,
+        name: &str,
+        size: u64,
+        base: Option<&Backup>,
+    ) -> Result<Vec<Range<u64>>, RepositoryError> {
+        let invalid = |why| Err(RepositoryError::InvalidDisk { disk: name.into(), why });
+        if !layout::is_disk_name(name) || self.disks.contains_key(name) {
+            return invalid("give a unique name of letters, digits, and - _ .");
+        }
+        if size > DISK_BYTES_MAX {
+            return invalid("it is larger than 64 TiB, the limit for backups");
+        }
+        let map = base.map(|base| self.load_base(base, name)).transpose()?.flatten();
+        let map = map.map_or_else(|| ChunkMap::new(size), |map| map.resized(size));
+        let needed = map.ranges_where(|id| self.blobs.find(BlobType::Data, id).is_none());
+        self.disks.insert(name.into(), Mutex::new(map));
+        Ok(needed)
+    }
+
+    /// `None`: the base lacks this disk, or its list of chunks is lost or in an unknown layout.
+    fn load_base(&mut self, base: &Backup, name: &str) -> Result<Option<ChunkMap>, RepositoryError> {
+        let load = |blobs: &BlobReader| {
+            let contents = BackupContents::load(blobs, *base.snapshot.tree)?;
+            contents.disks.get(name).map(|disk| disk.load(blobs)).transpose()
+        };
+        let mut map = load(&self.blobs);
+        if let Err(error @ RepositoryError::Store(_)) = &map
+            && error.is_damage()
+        {
+            // The damaged trees must leave the index, or this backup would share them.
+            tracing::warn!(disk = name, %error, "the previous backup is damaged; verifying the repository");
+            self.blobs.repository.verify(0)?;
+            self.blobs = load_index(&self.blobs.repository, &mut self.index_files)?;
+            map = load(&self.blobs);
+        }
+        if matches!(map, Err(RepositoryError::MissingBlob(_) | RepositoryError::UnknownLayout(_))) {
+            Ok(None)
+        } else {
+            map
+        }
+    }
+
+    /// A disk that was added.
+    ///
+    /// # Errors
+    /// [`RepositoryError::NoSuchDisk`].
+    pub fn disk(&self, name: &str) -> Result<DiskWriter<'_>, RepositoryError> {
+        let (name, map) = self.disks.get_key_value(name).ok_or_else(|| RepositoryError::NoSuchDisk(name.into()))?;
+        Ok(DiskWriter { backup: self, name, map })
+    }
+
+    /// Gives up, but indexes the packs that are stored, so that the next backup need not send them again.
+    ///
+    /// # Errors
+    /// A failure of the storage. Pruning then removes the packs.
+    pub fn abort(self) -> Result<(), RepositoryError> {
+        self.lock.validity().check()?;
+        self.packs.write_index()
+    }
+
+    /// Completes the backup with the VM's definition.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Incomplete`], [`RepositoryError::LockExpired`], or a failure of the storage. Only after the
+    /// last of these may the backup be listed nevertheless; it is then complete.
+    pub fn commit(self, metadata: BackupMetadata, definition: &[u8]) -> Result<Backup, RepositoryError> {
+        if definition.len() > DEFINITION_BYTES_MAX {
+            return Err(RepositoryError::DefinitionTooLarge { bytes: definition.len(), max: DEFINITION_BYTES_MAX });
+        }
+        let definition_id = self.store(BlobType::Data, definition)?;
+        let others = Mutex::new(vec![(BlobType::Data, definition_id)]);
+        let save_tree =
+            |json: &[u8]| self.store(BlobType::Tree, json).inspect(|id| others.lock().push((BlobType::Tree, *id)));
+        let mut contents = BackupContents { definition: definition_id, disks: BTreeMap::new() };
+        for (name, map) in &self.disks {
+            contents.disks.insert(name.clone(), layout::save_disk(&map.lock(), &save_tree)?);
+        }
+        let tree = contents.save(definition.len() as u64, &save_tree)?;
+        self.packs.flush()?;
+        self.check_complete(&others.lock())?;
+
+        let disk_bytes = contents.disks.values().map(|disk| disk.size).sum();
+        let backup = Backup::new(metadata, tree, disk_bytes, self.packs.written_bytes());
+        self.blobs.repository.rustic(Some(&self.lock))?.save_snapshots(vec![backup.snapshot.clone()])?;
+        Ok(backup)
+    }
+
+    /// Checks that the repository has every chunk, and these other blobs.
+    fn check_complete(&self, others: &[(BlobType, Id)]) -> Result<(), RepositoryError> {
+        // Blobs leave the index only when its files are replaced: by a repair, or by a prune that ignored our lock.
+        let repository = &self.blobs.repository;
+        let files = repository.index_files()?;
+        let is_current = self.index_files.is_subset(&files) && self.packs.index_files().is_subset(&files);
+        let reloaded = if is_current { None } else { Some(BlobReader::load(repository)?) };
+        let is_stored = |kind, id| match &reloaded {
+            Some(blobs) => blobs.find(kind, id).is_some(),
+            None => self.packs.contains(kind, id) || self.blobs.find(kind, id).is_some(),
+        };
+        for (name, map) in &self.disks {
+            let missing = map.lock().ranges_where(|id| !is_stored(BlobType::Data, id));
+            if let Some(range) = missing.first() {
+                return Err(RepositoryError::Incomplete { disk: name.clone(), offset: range.start });
+            }
+        }
+        let missing = others.iter().find(|(kind, id)| !is_stored(*kind, *id));
+        missing.map_or(Ok(()), |(_, id)| Err(RepositoryError::MissingBlob(format!("blob {id}"))))
+    }
+
+    fn store(&self, kind: BlobType, plain: &[u8]) -> Result<Id, RepositoryError> {
+        self.lock.validity().check()?;
+        let id = chunk_id(plain);
+        if self.blobs.find(kind, id).is_none() {
+            self.packs.add(kind, id, plain)?;
+        }
+        Ok(id)
+    }
+}
+
+impl DiskWriter<'_> {
+    /// Sets the content from `offset` on. It hashes, compresses and encrypts on this thread, and may upload a pack.
+    ///
+    /// # Errors
+    /// A range that is not aligned, or a failure of the storage. Other chunks may be lost with it; a commit tells.
+    pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), RepositoryError> {
+        self.invalidate(offset..offset.saturating_add(data.len() as u64))?;
+        let mut at = offset;
+        for chunk in data.chunks(ZEROS.len()) {
+            let range = at..at + chunk.len() as u64;
+            at = range.end;
+            self.fill(range, chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Sets a range to zeros, at almost no cost.
+    ///
+    /// # Errors
+    /// As for [`Self::write`].
+    pub fn write_zeros(&self, range: Range<u64>) -> Result<(), RepositoryError> {
+        self.invalidate(range.clone())?;
+        let tail = (range.end - range.start) % CHUNK_BYTES;
+        for (range, bytes) in [(range.start..range.end - tail, CHUNK_BYTES), (range.end - tail..range.end, tail)] {
+            if !range.is_empty() {
+                self.fill(range, &ZEROS[..usize::try_from(bytes).map_err(RepositoryError::encoding)?])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives each chunk in the range this content.
+    fn fill(&self, range: Range<u64>, chunk: &[u8]) -> Result<(), RepositoryError> {
+        let id = self.backup.store(BlobType::Data, chunk)?;
+        self.map.lock().fill(range, id);
+        Ok(())
+    }
+
+    /// Makes the range unknown, so that no commit after a failed write can include its older content.
+    fn invalidate(&self, range: Range<u64>) -> Result<(), RepositoryError> {
+        let mut map = self.map.lock();
+        if !map.is_aligned(&range) {
+            return Err(RepositoryError::unaligned(self.name));
+        }
+        map.fill(range, Id::default());
+        Ok(())
+    }
+}

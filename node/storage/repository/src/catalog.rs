@@ -1,0 +1,184 @@
+//! The list of backups. Each is a restic snapshot whose host is the VM.
+//!
+//! Our other fields are tags, because restic drops unknown fields when it rewrites a snapshot. Rewriting also changes
+//! the snapshot's ID, so a backup has an ID of its own.
+
+use std::{collections::BTreeMap, fmt, num::ParseIntError, str::FromStr};
+
+use jiff::{Timestamp, tz::TimeZone};
+use rayon::prelude::*;
+use rustic_core::{
+    FileType, Id,
+    repofile::{SnapshotFile, SnapshotId, SnapshotSummary},
+};
+
+use crate::{
+    error::RepositoryError,
+    lock::{LockMode, USERNAME},
+    repository::{Repository, Rustic},
+    rustic_backend::file_path,
+    store::StoreError,
+};
+
+/// Tags. Those with an equals sign are followed by a value.
+const ID: &str = "pollux=";
+const VM_UUID: &str = "vm=";
+const JOB: &str = "job=";
+const QUIESCED: &str = "quiesced";
+const PROVEN: &str = "proven";
+
+/// Identifies a backup in any repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BackupId(pub u64);
+
+/// The description of a backup that its maker gives.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupMetadata {
+    /// A random ID.
+    pub id: BackupId,
+    /// The VM's name at that time.
+    pub vm: String,
+    /// The VM's UUID, which tells it from an earlier VM of the same name.
+    pub vm_uuid: String,
+    /// The job that made it; `None`: it was made by hand.
+    pub job: Option<String>,
+    /// The moment that the disks show.
+    pub time: Timestamp,
+    /// The guest's file systems were frozen at that moment.
+    pub quiesced: bool,
+}
+
+/// A complete backup of a VM.
+#[derive(Debug, Clone)]
+pub struct Backup {
+    /// Its description.
+    pub metadata: BackupMetadata,
+    /// A test restore of it has succeeded.
+    pub proven: bool,
+    /// The total size of its disks, in bytes.
+    pub disk_bytes: u64,
+    /// The space that it added to the repository, in bytes.
+    pub added_bytes: u64,
+    pub(crate) snapshot: SnapshotFile,
+}
+
+/// The backups in a repository. Snapshots of other programs are left out.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    /// The backups, oldest first.
+    pub backups: Vec<Backup>,
+    /// The paths of snapshot files that are damaged.
+    pub damaged_files: Vec<String>,
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for BackupId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        u64::from_str_radix(text, 16).map(Self)
+    }
+}
+
+impl Backup {
+    pub(crate) fn new(metadata: BackupMetadata, tree: Id, disk_bytes: u64, added_bytes: u64) -> Self {
+        let mut summary = SnapshotSummary::default();
+        (summary.total_bytes_processed, summary.data_added_packed) = (disk_bytes, added_bytes);
+        let mut snapshot = SnapshotFile {
+            time: metadata.time.to_zoned(TimeZone::UTC),
+            program_version: concat!("pollux ", env!("CARGO_PKG_VERSION")).into(),
+            tree: tree.into(),
+            hostname: metadata.vm.clone(),
+            username: USERNAME.into(),
+            summary: Some(summary),
+            ..SnapshotFile::default()
+        };
+        snapshot.paths.add("/".into());
+        let tags = [format!("{ID}{}", metadata.id), format!("{VM_UUID}{}", metadata.vm_uuid)].into_iter();
+        let tags = tags.chain(metadata.job.as_ref().map(|job| format!("{JOB}{job}")));
+        tags.chain(metadata.quiesced.then(|| QUIESCED.into())).for_each(|tag| snapshot.tags.add(tag));
+        Self { metadata, proven: false, disk_bytes, added_bytes, snapshot }
+    }
+
+    fn from_snapshot(snapshot: SnapshotFile) -> Option<Self> {
+        let value = |name: &str| snapshot.tags.iter().find_map(|tag| tag.strip_prefix(name));
+        let metadata = BackupMetadata {
+            id: value(ID)?.parse().ok()?,
+            vm: snapshot.hostname.clone(),
+            vm_uuid: value(VM_UUID)?.into(),
+            job: value(JOB).map(Into::into),
+            time: snapshot.time.timestamp(),
+            quiesced: snapshot.tags.contains(QUIESCED),
+        };
+        let sizes = snapshot.summary.as_ref().map(|it| (it.total_bytes_processed, it.data_added_packed));
+        let (disk_bytes, added_bytes) = sizes.unwrap_or_default();
+        Some(Self { metadata, proven: snapshot.tags.contains(PROVEN), disk_bytes, added_bytes, snapshot })
+    }
+}
+
+impl Repository {
+    /// Lists the backups, without reading the index.
+    ///
+    /// # Errors
+    /// A failure of the storage.
+    pub fn catalog(&self) -> Result<Catalog, RepositoryError> {
+        let mut catalog = snapshots(&self.rustic(None)?)?;
+        // An interrupted `mark_proven` leaves two snapshots of a backup.
+        catalog.backups.sort_by_key(|backup| backup.proven);
+        let unique: BTreeMap<_, _> =
+            catalog.backups.into_iter().map(|it| ((it.metadata.time, it.metadata.id), it)).collect();
+        catalog.backups = unique.into_values().collect();
+        Ok(catalog)
+    }
+
+    /// Records that a test restore has succeeded, unless the backup has been deleted.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Locked`], or a failure of the storage.
+    pub fn mark_proven(&self, id: BackupId) -> Result<(), RepositoryError> {
+        // Without a lock, a prune might see neither the old snapshot nor the new one.
+        let lock = self.lock(LockMode::Shared)?;
+        let rustic = self.rustic(Some(&lock))?;
+        for backup in snapshots(&rustic)?.backups.into_iter().filter(|it| it.metadata.id == id && !it.proven) {
+            let (old, mut snapshot) = (backup.snapshot.id, backup.snapshot);
+            snapshot.tags.add(PROVEN.into());
+            snapshot.original.get_or_insert(old);
+            rustic.save_snapshots(vec![snapshot])?;
+            rustic.delete_snapshots(&[old])?;
+        }
+        Ok(())
+    }
+
+    /// Deletes backups. Their space is freed by [`Self::prune`].
+    ///
+    /// # Errors
+    /// A failure of the storage. Some may have been deleted.
+    pub fn delete_backups(&self, ids: &[BackupId]) -> Result<(), RepositoryError> {
+        let rustic = self.rustic(None)?;
+        let named = snapshots(&rustic)?.backups.into_iter().filter(|it| ids.contains(&it.metadata.id));
+        Ok(rustic.delete_snapshots(&named.map(|backup| backup.snapshot.id).collect::<Vec<_>>())?)
+    }
+}
+
+/// All of our snapshots. They are read one by one, so that a damaged one does not hide the others.
+fn snapshots(rustic: &Rustic) -> Result<Catalog, RepositoryError> {
+    let read = |id: SnapshotId| (*id, rustic.get_file::<SnapshotFile>(&id));
+    let files: Vec<_> = rustic.list()?.collect::<Vec<_>>().into_par_iter().map(read).collect();
+    let mut catalog = Catalog::default();
+    for (id, file) in files {
+        match file.map_err(RepositoryError::from) {
+            Ok(snapshot) => catalog.backups.extend(Backup::from_snapshot(SnapshotFile { id: id.into(), ..snapshot })),
+            Err(RepositoryError::Store(StoreError::NotFound { .. })) => {}
+            Err(RepositoryError::Store(StoreError::Damaged { .. }) | RepositoryError::Inconsistent(_)) => {
+                catalog.damaged_files.push(file_path(FileType::Snapshot, &id));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(catalog)
+}

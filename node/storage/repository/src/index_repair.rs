@@ -1,0 +1,85 @@
+//! Makes the index list exactly the intact blobs. Both repairs may run beside backups, and may be interrupted.
+//!
+//! `rustic_core`'s own repair is not used: it removes the packs that a backup adds meanwhile, and panics on a short
+//! pack.
+
+use std::collections::BTreeSet;
+
+use rustic_core::{
+    FileType, Id,
+    repofile::{IndexFile, IndexId, IndexPack},
+};
+
+use crate::{
+    blob_codec::content_id,
+    error::RepositoryError,
+    lock::RepositoryLock,
+    pack_format::{IndexedPack, parse_header},
+    pack_writer::PackWriter,
+    repository::Repository,
+    rustic_backend::{file_path, list_files, read_file},
+    store::StoreError,
+};
+
+impl Repository {
+    /// Indexes the intact packs that no index file lists, apart from these damaged files, and then deletes those.
+    pub(crate) fn rebuild_index(&self, lock: &RepositoryLock, damaged: &BTreeSet<Id>) -> Result<(), RepositoryError> {
+        let (rustic, writer) = (self.rustic(Some(lock))?, PackWriter::new(self));
+        let mut unlisted: BTreeSet<Id> = list_files(&*self.store, FileType::Pack)?.into_iter().map(|it| it.0).collect();
+        for id in self.index_files()?.difference(damaged) {
+            let file: IndexFile = rustic.get_file(&IndexId::from(*id))?;
+            file.packs.iter().chain(&file.packs_to_delete).for_each(|pack| _ = unlisted.remove(&*pack.id));
+        }
+        for id in unlisted {
+            lock.validity().check()?;
+            let pack = unless_damaged(read_file(&*self.store, FileType::Pack, &id))?;
+            if let Some(blobs) = pack.and_then(|pack| parse_header(&pack, &self.codec)) {
+                writer.add_to_index(IndexedPack { id, blobs })?;
+            }
+        }
+        writer.flush()?;
+        damaged.iter().try_for_each(|id| Ok(self.store.delete(&file_path(FileType::Index, id))?))
+    }
+
+    /// Copies the intact blobs of these packs, and then replaces the index files that list them. The packs themselves
+    /// stay until they are pruned.
+    pub(crate) fn salvage_packs(&self, lock: &RepositoryLock, damaged: &BTreeSet<Id>) -> Result<(), RepositoryError> {
+        let rustic = self.rustic(Some(lock))?;
+        for id in self.index_files()? {
+            let mut file: IndexFile = rustic.get_file(&IndexId::from(id))?;
+            let removed: Vec<IndexPack> = file.packs.extract_if(.., |pack| damaged.contains(&*pack.id)).collect();
+            if removed.is_empty() {
+                continue;
+            }
+            let writer = PackWriter::new(self);
+            removed.iter().try_for_each(|pack| self.copy_intact_blobs(pack, &writer))?;
+            writer.flush()?;
+            lock.validity().check()?;
+            let sealed = self.codec.seal_file(&file)?;
+            self.store.write(&file_path(FileType::Index, &content_id(&sealed)), &sealed)?;
+            self.store.delete(&file_path(FileType::Index, &id))?;
+        }
+        Ok(())
+    }
+
+    /// Reads blob by blob, because a bad sector fails the whole read.
+    fn copy_intact_blobs(&self, pack: &IndexPack, writer: &PackWriter) -> Result<(), RepositoryError> {
+        let path = file_path(FileType::Pack, &pack.id);
+        for blob in &pack.blobs {
+            let (start, plain_bytes) = (u64::from(blob.location.offset), blob.location.uncompressed_length);
+            let sealed = unless_damaged(self.store.read(&path, Some(start..start + u64::from(blob.location.length))))?;
+            if let Some(plain) = sealed.and_then(|it| self.codec.open_blob(*blob.id, &it, plain_bytes.map(Into::into)))
+            {
+                writer.add(blob.tpe, *blob.id, &plain)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn unless_damaged<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    match read {
+        Err(StoreError::Damaged { .. } | StoreError::NotFound { .. }) => Ok(None),
+        read => read.map(Some),
+    }
+}

@@ -1,0 +1,154 @@
+//! The directory tree of a backup, as restic shows it.
+//!
+//! ```text
+//! /vm.toml                      the VM's definition
+//! /disks/NAME/000000/data       the disk's first GiB
+//! /disks/NAME/000001/data       ...
+//! ```
+//!
+//! restic stores each directory as one blob, which lists the chunks of its files. With a directory for each GiB, a
+//! backup adds metadata only where the disk has changed. Nodes have no times, so that equal content gives equal blobs.
+
+use std::collections::{BTreeMap, HashMap};
+
+use rustic_core::{
+    Id,
+    repofile::{BlobType, Metadata, Node, NodeType, Tree},
+};
+
+use crate::{
+    blob_reader::BlobReader,
+    chunk_map::{ChunkMap, DISK_BYTES_MAX, SEGMENT_BYTES, Segment, chunk_count},
+    error::RepositoryError,
+};
+
+const DEFINITION: &str = "vm.toml";
+const DISKS: &str = "disks";
+const DATA: &str = "data";
+/// Go's mode bit for a directory.
+const MODE_DIRECTORY: u32 = 1 << 31;
+/// Segments that are read together.
+pub(crate) const SEGMENTS_PER_READ: usize = 64;
+const DISK_NAME_MAX: usize = 128;
+
+/// Stores a tree blob, and returns its ID.
+pub(crate) type SaveTree<'a> = dyn Fn(&[u8]) -> Result<Id, RepositoryError> + 'a;
+
+/// The top levels of a backup.
+pub(crate) struct BackupContents {
+    /// The blob with the definition.
+    pub(crate) definition: Id,
+    pub(crate) disks: BTreeMap<String, DiskEntry>,
+}
+
+/// A disk in the directory `disks`.
+#[derive(Clone, Copy)]
+pub(crate) struct DiskEntry {
+    pub(crate) size: u64,
+    pub(crate) tree: Id,
+}
+
+/// True if the name is safe as a file name anywhere.
+pub(crate) fn is_disk_name(name: &str) -> bool {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    is_plain && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.len() <= DISK_NAME_MAX
+}
+
+fn file(name: &str, size: u64, chunks: &[Id]) -> Node {
+    let meta = Metadata { mode: Some(0o600), size, ..Metadata::default() };
+    Node::new(name.into(), NodeType::File, meta, Some(chunks.iter().map(|id| (*id).into()).collect()), None)
+}
+
+fn directory(name: &str, size: u64, tree: Id) -> Node {
+    let meta = Metadata { mode: Some(MODE_DIRECTORY | 0o700), size, ..Metadata::default() };
+    Node::new(name.into(), NodeType::Dir, meta, None, Some(tree.into()))
+}
+
+/// The nodes must be sorted by name.
+fn save(nodes: Vec<Node>, save_tree: &SaveTree<'_>) -> Result<Id, RepositoryError> {
+    let mut json = serde_json::to_vec(&Tree { nodes }).map_err(RepositoryError::encoding)?;
+    json.push(b'\n');
+    save_tree(&json)
+}
+
+pub(crate) fn save_disk(map: &ChunkMap, save_tree: &SaveTree<'_>) -> Result<DiskEntry, RepositoryError> {
+    let (mut nodes, mut saved) = (Vec::new(), HashMap::new());
+    for (number, (range, segment)) in map.segments().enumerate() {
+        let key = (Segment::as_ptr(segment), range.end - range.start);
+        let tree = match saved.get(&key) {
+            Some(tree) => *tree,
+            None => save(vec![file(DATA, key.1, segment)], save_tree)?,
+        };
+        saved.insert(key, tree);
+        nodes.push(directory(&format!("{number:06}"), 0, tree));
+    }
+    Ok(DiskEntry { size: map.size(), tree: save(nodes, save_tree)? })
+}
+
+impl BackupContents {
+    /// Returns the root tree.
+    pub(crate) fn save(&self, definition_bytes: u64, save_tree: &SaveTree<'_>) -> Result<Id, RepositoryError> {
+        let disks = self.disks.iter().map(|(name, disk)| directory(name, disk.size, disk.tree)).collect();
+        let disks = directory(DISKS, 0, save(disks, save_tree)?);
+        save(vec![disks, file(DEFINITION, definition_bytes, &[self.definition])], save_tree)
+    }
+
+    /// Ignores other files at the top, which a later version may add.
+    pub(crate) fn load(blobs: &BlobReader, root: Id) -> Result<Self, RepositoryError> {
+        let top = load_tree(blobs, root)?;
+        let named = |name: &str| top.iter().find(|node| node.name == name);
+        let Some(&[definition]) = named(DEFINITION).and_then(|node| node.content.as_deref()) else {
+            return Err(RepositoryError::UnknownLayout("it has no VM definition"));
+        };
+        let disks =
+            named(DISKS).and_then(|node| node.subtree).ok_or(RepositoryError::UnknownLayout("it has no disks"))?;
+        let entry = |node: Node| {
+            let tree = node.subtree.filter(|_| is_disk_name(&node.name) && node.meta.size <= DISK_BYTES_MAX)?;
+            Some((node.name, DiskEntry { size: node.meta.size, tree: *tree }))
+        };
+        let disks = load_tree(blobs, *disks)?.into_iter().map(entry).collect::<Option<_>>();
+        Ok(Self { definition: *definition, disks: disks.ok_or(RepositoryError::UnknownLayout("a disk is invalid"))? })
+    }
+}
+
+impl DiskEntry {
+    /// The tree of each segment, in order.
+    pub(crate) fn segment_trees(&self, blobs: &BlobReader) -> Result<Vec<Id>, RepositoryError> {
+        let tree = |(number, node): (usize, Node)| Some(*node.subtree.filter(|_| node.name == format!("{number:06}"))?);
+        let trees: Option<Vec<_>> = load_tree(blobs, self.tree)?.into_iter().enumerate().map(tree).collect();
+        let trees = trees.filter(|trees| trees.len() as u64 == self.size.div_ceil(SEGMENT_BYTES));
+        trees.ok_or(RepositoryError::UnknownLayout("a disk lacks a segment"))
+    }
+
+    pub(crate) fn load(&self, blobs: &BlobReader) -> Result<ChunkMap, RepositoryError> {
+        let (trees, mut segments) = (self.segment_trees(blobs)?, HashMap::new());
+        for batch in trees.chunks(SEGMENTS_PER_READ) {
+            let new: Vec<Id> = batch.iter().copied().filter(|tree| !segments.contains_key(tree)).collect();
+            for (tree, json) in blobs.read(BlobType::Tree, new)? {
+                segments.insert(tree, parse_segment(&json)?);
+            }
+        }
+        let segments = trees.iter().filter_map(|tree| segments.get(tree).cloned()).collect();
+        ChunkMap::from_segments(self.size, segments).ok_or(RepositoryError::UnknownLayout("a disk has the wrong size"))
+    }
+}
+
+pub(crate) fn parse_segment(json: &[u8]) -> Result<Segment, RepositoryError> {
+    match &parse_tree(json)?[..] {
+        [Node { name, meta, content: Some(chunks), .. }]
+            if name == DATA && meta.size <= SEGMENT_BYTES && chunks.len() == chunk_count(meta.size) =>
+        {
+            Ok(Segment::new(chunks.iter().map(|id| **id).collect()))
+        }
+        _ => Err(RepositoryError::UnknownLayout("a disk's segment is invalid")),
+    }
+}
+
+fn load_tree(blobs: &BlobReader, id: Id) -> Result<Vec<Node>, RepositoryError> {
+    parse_tree(&blobs.read_one(BlobType::Tree, id)?)
+}
+
+fn parse_tree(json: &[u8]) -> Result<Vec<Node>, RepositoryError> {
+    let tree: Tree = serde_json::from_slice(json).map_err(|_| RepositoryError::UnknownLayout("a tree is invalid"))?;
+    Ok(tree.nodes)
+}

@@ -1,0 +1,102 @@
+//! The layout of a pack, and its entry in an index file. Pure.
+//!
+//! ```text
+//! pack:    blob, blob, ..., encrypted header, length of that (4 bytes)
+//! header:  for each blob: flags (1), stored length (4), original length if compressed (4), ID (32)
+//! ```
+
+use rustic_core::{Id, repofile::BlobType};
+use serde::Serialize;
+
+use crate::{blob_codec::BlobCodec, error::RepositoryError};
+
+const TREE: u8 = 1;
+const COMPRESSED: u8 = 2;
+
+/// A pack in an index file. `rustic_core`'s type has fields whose types it does not export.
+#[derive(Serialize)]
+pub(crate) struct IndexedPack {
+    pub(crate) id: Id,
+    pub(crate) blobs: Vec<IndexedBlob>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct IndexedBlob {
+    pub(crate) id: Id,
+    #[serde(rename = "type")]
+    pub(crate) kind: BlobType,
+    pub(crate) offset: usize,
+    pub(crate) length: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) uncompressed_length: Option<u32>,
+}
+
+/// Completes a pack that has these blobs.
+pub(crate) fn append_header(
+    pack: &mut Vec<u8>,
+    blobs: &[IndexedBlob],
+    codec: &BlobCodec,
+) -> Result<(), RepositoryError> {
+    let length = |bytes: usize| u32::try_from(bytes).map(u32::to_le_bytes).map_err(RepositoryError::encoding);
+    let mut header = Vec::new();
+    for blob in blobs {
+        let tree = if blob.kind == BlobType::Tree { TREE } else { 0 };
+        header.push(tree | blob.uncompressed_length.map_or(0, |_| COMPRESSED));
+        header.extend(length(blob.length)?);
+        header.extend(blob.uncompressed_length.into_iter().flat_map(u32::to_le_bytes));
+        header.extend(data_encoding::HEXLOWER.decode(blob.id.to_hex().as_bytes()).map_err(RepositoryError::encoding)?);
+    }
+    let header = codec.encrypt(&header)?;
+    pack.extend_from_slice(&header);
+    pack.extend(length(header.len())?);
+    Ok(())
+}
+
+/// The blobs of a pack. `None`: its header is damaged.
+pub(crate) fn parse_header(pack: &[u8], codec: &BlobCodec) -> Option<Vec<IndexedBlob>> {
+    fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+        bytes.split_off(..N)?.try_into().ok()
+    }
+    let (rest, length) = pack.split_last_chunk()?;
+    let (data, header) = rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?);
+    let header = codec.decrypt(header)?;
+    let (mut rest, mut blobs, mut offset) = (header.as_slice(), Vec::new(), 0);
+    while let Some([flags]) = take(&mut rest) {
+        let kind = if flags & TREE == 0 { BlobType::Data } else { BlobType::Tree };
+        let length = u32::from_le_bytes(take(&mut rest)?) as usize;
+        let uncompressed_length =
+            if flags & COMPRESSED == 0 { None } else { Some(u32::from_le_bytes(take(&mut rest)?)) };
+        blobs.push(IndexedBlob { id: Id::new(take(&mut rest)?), kind, offset, length, uncompressed_length });
+        offset += length;
+    }
+    (offset == data.len()).then_some(blobs)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use rustic_core::repofile::MasterKey;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn header_parses_back_unless_the_pack_is_cut(
+            blobs in prop::collection::vec((any::<([u8; 32], bool, Option<u32>)>(), 1..50_usize), 1..4),
+            cut in any::<prop::sample::Index>(),
+        ) {
+            let (codec, mut pack) = (BlobCodec::new(&MasterKey::new()).unwrap(), Vec::new());
+            let blob = |((id, is_tree, uncompressed_length), length)| {
+                let (kind, offset) = (if is_tree { BlobType::Tree } else { BlobType::Data }, pack.len());
+                pack.resize(offset + length, 0xff);
+                IndexedBlob { id: Id::new(id), kind, offset, length, uncompressed_length }
+            };
+            let blobs: Vec<_> = blobs.into_iter().map(blob).collect();
+            append_header(&mut pack, &blobs, &codec).unwrap();
+
+            prop_assert_eq!(parse_header(&pack, &codec), Some(blobs));
+            let cut = cut.index(pack.len());
+            prop_assert_eq!((parse_header(&pack[..cut], &codec), parse_header(&pack[cut + 1..], &codec)), (None, None));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Collects new blobs in packs, and lists the packs in index files. `rustic_core` keeps its own packer private.
+//!
+//! It has no threads or queues. The caller that fills a pack uploads it, while others fill the next.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    mem,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rustic_core::{FileType, Id, repofile::BlobType};
+use serde::Serialize;
+
+use crate::{
+    blob_codec::{SealedBlob, content_id},
+    error::RepositoryError,
+    pack_format::{IndexedBlob, IndexedPack, append_header},
+    repository::{PACK_BYTES, Repository},
+    rustic_backend::file_path,
+    store::{Space, StoreError},
+};
+
+/// A pack of tiny blobs is written once it has this many, and an index file once its packs have.
+const PACK_BLOBS_MAX: usize = 10_000;
+const INDEX_BLOBS_MAX: usize = 20_000;
+/// An index file is written at least this often, because an interrupted backup keeps only indexed packs.
+const INDEX_INTERVAL: Duration = Duration::from_secs(60);
+/// Packs leave this share of a file system free, up to a limit in bytes, because pruning needs space before it frees
+/// any.
+const RESERVE_PERCENT: u64 = 2;
+const RESERVE_BYTES_MAX: u64 = 4 << 30;
+
+#[derive(Serialize)]
+struct IndexFile<'a> {
+    packs: &'a [IndexedPack],
+}
+
+#[derive(Default)]
+struct OpenPack {
+    bytes: Vec<u8>,
+    blobs: Vec<IndexedBlob>,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The blobs that are stored, or about to be. Those of a failed write are removed.
+    blobs: HashSet<(BlobType, Id)>,
+    unindexed: Vec<IndexedPack>,
+    unindexed_since: Option<Instant>,
+    index_files: BTreeSet<Id>,
+    pack_bytes: u64,
+}
+
+pub(crate) struct PackWriter {
+    repository: Repository,
+    /// restic does not allow both kinds in one pack.
+    data: Mutex<OpenPack>,
+    trees: Mutex<OpenPack>,
+    progress: Mutex<Progress>,
+}
+
+impl PackWriter {
+    pub(crate) fn new(repository: &Repository) -> Self {
+        let (data, trees, progress) = Default::default();
+        Self { repository: repository.clone(), data, trees, progress }
+    }
+
+    /// Stores a blob, unless this writer has it already.
+    pub(crate) fn add(&self, kind: BlobType, id: Id, plain: &[u8]) -> Result<(), RepositoryError> {
+        if !self.progress.lock().blobs.insert((kind, id)) {
+            return Ok(());
+        }
+        let sealed = self.repository.codec.seal_blob(plain);
+        let sealed = sealed.inspect_err(|_| _ = self.progress.lock().blobs.remove(&(kind, id)))?;
+        let full = if kind == BlobType::Data { &self.data } else { &self.trees }.lock().push(kind, id, &sealed);
+        full.map_or(Ok(()), |pack| self.upload(pack))
+    }
+
+    /// Stores and indexes everything that was added. No [`Self::add`] may be running.
+    pub(crate) fn flush(&self) -> Result<(), RepositoryError> {
+        for open in [&self.data, &self.trees] {
+            let pack = mem::take(&mut *open.lock());
+            if !pack.blobs.is_empty() {
+                self.upload(pack)?;
+            }
+        }
+        self.write_index()
+    }
+
+    /// After a [`Self::flush`]: true if this writer has stored the blob.
+    pub(crate) fn contains(&self, kind: BlobType, id: Id) -> bool {
+        self.progress.lock().blobs.contains(&(kind, id))
+    }
+
+    pub(crate) fn index_files(&self) -> BTreeSet<Id> {
+        self.progress.lock().index_files.clone()
+    }
+
+    /// The size of the packs that were written.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.progress.lock().pack_bytes
+    }
+
+    fn upload(&self, mut pack: OpenPack) -> Result<(), RepositoryError> {
+        let written = self.write_pack(&mut pack);
+        let mut progress = self.progress.lock();
+        let id =
+            written.inspect_err(|_| pack.blobs.iter().for_each(|it| _ = progress.blobs.remove(&(it.kind, it.id))))?;
+        progress.pack_bytes += pack.bytes.len() as u64;
+        drop((progress, pack.bytes));
+        self.add_to_index(IndexedPack { id, blobs: pack.blobs })
+    }
+
+    /// Puts a stored pack into the next index file.
+    pub(crate) fn add_to_index(&self, pack: IndexedPack) -> Result<(), RepositoryError> {
+        let mut progress = self.progress.lock();
+        progress.unindexed.push(pack);
+        let is_due = progress.unindexed_since.get_or_insert_with(Instant::now).elapsed() >= INDEX_INTERVAL
+            || progress.unindexed.iter().map(|pack| pack.blobs.len()).sum::<usize>() >= INDEX_BLOBS_MAX;
+        drop(progress);
+        if is_due { self.write_index() } else { Ok(()) }
+    }
+
+    fn write_pack(&self, pack: &mut OpenPack) -> Result<Id, RepositoryError> {
+        append_header(&mut pack.bytes, &pack.blobs, &self.repository.codec)?;
+        if let Some(Space { total, free }) = self.repository.store.space()?
+            && free < RESERVE_BYTES_MAX.min(total / 100 * RESERVE_PERCENT) + pack.bytes.len() as u64
+        {
+            return Err(StoreError::Full.into());
+        }
+        let id = content_id(&pack.bytes);
+        self.repository.store.write(&file_path(FileType::Pack, &id), &pack.bytes)?;
+        Ok(id)
+    }
+
+    /// Indexes the packs that are stored.
+    pub(crate) fn write_index(&self) -> Result<(), RepositoryError> {
+        let packs = {
+            let mut progress = self.progress.lock();
+            progress.unindexed_since = None;
+            mem::take(&mut progress.unindexed)
+        };
+        if packs.is_empty() {
+            return Ok(());
+        }
+        let written = self.repository.codec.seal_file(&IndexFile { packs: &packs }).and_then(|sealed| {
+            let id = content_id(&sealed);
+            self.repository.store.write(&file_path(FileType::Index, &id), &sealed)?;
+            Ok(id)
+        });
+        let mut progress = self.progress.lock();
+        let id = written.inspect_err(|_| progress.unindexed.extend(packs))?;
+        progress.index_files.insert(id);
+        Ok(())
+    }
+}
+
+impl OpenPack {
+    /// Appends a blob. Returns the pack if it is full.
+    fn push(&mut self, kind: BlobType, id: Id, blob: &SealedBlob) -> Option<Self> {
+        if self.blobs.is_empty() {
+            // Enough for the blob that crosses the limit, and the header. Untouched pages cost nothing.
+            self.bytes.reserve(PACK_BYTES + PACK_BYTES / 8);
+        }
+        let (offset, length) = (self.bytes.len(), blob.bytes.len());
+        self.blobs.push(IndexedBlob { id, kind, offset, length, uncompressed_length: blob.plain_bytes });
+        self.bytes.extend_from_slice(&blob.bytes);
+        (self.bytes.len() >= PACK_BYTES || self.blobs.len() >= PACK_BLOBS_MAX).then(|| mem::take(self))
+    }
+}

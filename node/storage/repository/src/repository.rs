@@ -1,0 +1,185 @@
+//! Creates and opens a repository.
+
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytesize::ByteSize;
+use jiff::Timestamp;
+use rustic_core::{
+    ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
+    RepositoryOptions, RusticError,
+};
+
+use crate::{
+    blob_codec::BlobCodec,
+    error::RepositoryError,
+    keys::{RecoveryKey, RepositoryKey},
+    lock::{LockMode, RepositoryLock},
+    rustic_backend::{RusticBackend, list_files},
+    store::{self, Store, StoreError, StoreOptions},
+};
+
+/// A pack is written once it has this many bytes. Larger ones mean fewer requests, but more to rewrite when pruning.
+pub(crate) const PACK_BYTES: usize = 16 << 20;
+/// The first format with compression.
+const FORMAT_VERSION: u32 = 2;
+/// Attempts to read an index that a prune is replacing.
+const INDEX_ATTEMPTS: usize = 3;
+/// `rustic_core`'s code for a failed authentication.
+const DECRYPTION_FAILED: &str = "C001";
+
+pub(crate) type Rustic = rustic_core::Repository<OpenStatus>;
+pub(crate) type Index = rustic_core::Repository<IndexedFullStatus>;
+
+/// An open repository. It holds no lock and no index; each operation takes its own.
+#[derive(Clone)]
+pub struct Repository {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) codec: BlobCodec,
+    pub(crate) cache: Option<PathBuf>,
+    key: RepositoryKey,
+}
+
+impl Repository {
+    /// Creates a repository in an existing directory or bucket.
+    ///
+    /// # Errors
+    /// [`RepositoryError::AlreadyExists`], [`RepositoryError::ConfigMissing`], or a failure of the storage.
+    pub fn create(options: &StoreOptions, recovery_key: &RecoveryKey) -> Result<Self, RepositoryError> {
+        let store = store::connect(options)?;
+        let rustic = unopened(plain_backend(&store), None)?;
+        if rustic.config_id()?.is_some() {
+            return Err(RepositoryError::AlreadyExists);
+        }
+        for kind in [FileType::Snapshot, FileType::Index, FileType::Pack] {
+            if !list_files(&*store, kind)?.is_empty() {
+                return Err(RepositoryError::ConfigMissing);
+            }
+        }
+        // By default, pruning would let packs grow with the repository.
+        let config = ConfigOptions::default()
+            .set_datapack_size(ByteSize::b(PACK_BYTES as u64))
+            .set_datapack_growfactor(0_u32)
+            .set_treepack_growfactor(0_u32);
+        let created = rustic.init(&Credentials::password(recovery_key.expose()), &KeyOptions::default(), &config)?;
+        Self::with_store(store, options, RepositoryKey(created.key()))
+    }
+
+    /// Opens a repository with the key from its recovery sheet.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn recover(options: &StoreOptions, recovery_key: &RecoveryKey) -> Result<Self, RepositoryError> {
+        let store = store::connect(options)?;
+        let open =
+            |key: &RecoveryKey| unlock(unopened(plain_backend(&store), None)?, &Credentials::password(key.expose()));
+        let opened = match (open(recovery_key), recovery_key.corrected()) {
+            (Err(RepositoryError::WrongKey), Some(corrected)) => open(&corrected)?,
+            (opened, _) => opened?,
+        };
+        Self::with_store(store, options, RepositoryKey(opened.key()))
+    }
+
+    /// Opens a repository with the key that [`Self::key`] returned.
+    ///
+    /// # Errors
+    /// [`RepositoryError::NoRepository`], [`RepositoryError::WrongKey`], or a failure of the storage.
+    pub fn open(options: &StoreOptions, key: &RepositoryKey) -> Result<Self, RepositoryError> {
+        Self::with_store(store::connect(options)?, options, key.clone())
+    }
+
+    fn with_store(store: Arc<dyn Store>, options: &StoreOptions, key: RepositoryKey) -> Result<Self, RepositoryError> {
+        let repository = Self { store, codec: BlobCodec::new(&key.0)?, cache: options.cache.clone(), key };
+        repository.rustic(None)?;
+        Ok(repository)
+    }
+
+    /// The key for [`Self::open`].
+    #[must_use]
+    pub fn key(&self) -> &RepositoryKey {
+        &self.key
+    }
+
+    /// Extends the object lock to protect every backup that is made now. Call it after each backup, with its previous
+    /// result; it rarely has work to do. Returns the end of the locks, or `None` without object lock.
+    ///
+    /// # Errors
+    /// A failure of the storage. Some locks may have been extended.
+    pub fn extend_object_lock(&self, extended_until: Option<Timestamp>) -> Result<Option<Timestamp>, RepositoryError> {
+        Ok(self.store.extend_object_lock(extended_until)?)
+    }
+
+    pub(crate) fn lock(&self, mode: LockMode) -> Result<RepositoryLock, RepositoryError> {
+        RepositoryLock::acquire(&self.store, &self.codec, mode)
+    }
+
+    /// The repository for `rustic_core`. With a lock, it changes nothing once that has expired.
+    pub(crate) fn rustic(&self, lock: Option<&RepositoryLock>) -> Result<Rustic, RepositoryError> {
+        self.rustic_with_tree_cache(lock, None)
+    }
+
+    /// The same, with an empty directory for the packs of trees, which it would otherwise fetch tree by tree.
+    pub(crate) fn rustic_with_tree_cache(
+        &self,
+        lock: Option<&RepositoryLock>,
+        directory: Option<&Path>,
+    ) -> Result<Rustic, RepositoryError> {
+        let (store, lock, cache) = (self.store.clone(), lock.map(RepositoryLock::validity), self.cache.clone());
+        unlock(unopened(RusticBackend { store, lock, cache }, directory)?, &Credentials::Masterkey(self.key.0.clone()))
+    }
+
+    pub(crate) fn index_files(&self) -> Result<BTreeSet<Id>, RepositoryError> {
+        Ok(list_files(&*self.store, FileType::Index)?.into_iter().map(|(id, _)| id).collect())
+    }
+
+    pub(crate) fn load_index(&self) -> Result<Index, RepositoryError> {
+        let mut attempts = 1;
+        loop {
+            match self.rustic(None)?.to_indexed().map_err(RepositoryError::from) {
+                Err(RepositoryError::Store(StoreError::NotFound { .. })) if attempts < INDEX_ATTEMPTS => attempts += 1,
+                index => return index,
+            }
+        }
+    }
+}
+
+fn plain_backend(store: &Arc<dyn Store>) -> RusticBackend {
+    RusticBackend { store: store.clone(), lock: None, cache: None }
+}
+
+fn unopened(backend: RusticBackend, tree_cache: Option<&Path>) -> Result<rustic_core::Repository<()>, RepositoryError> {
+    let mut options = RepositoryOptions::default().no_cache(tree_cache.is_none());
+    options.cache_dir = tree_cache.map(Into::into);
+    Ok(rustic_core::Repository::new(&options, &RepositoryBackends::new(Arc::new(backend), None))?)
+}
+
+fn unlock(repository: rustic_core::Repository<()>, credentials: &Credentials) -> Result<Rustic, RepositoryError> {
+    repository.config_id()?.ok_or(RepositoryError::NoRepository)?;
+    let opened = repository.open(credentials).map_err(|error| match credentials {
+        // The password has opened a key file, so the key is right.
+        Credentials::Password(_) if is_undecryptable(&error) => {
+            StoreError::Damaged { path: store::CONFIG.into() }.into()
+        }
+        Credentials::Masterkey(_) if is_undecryptable(&error) => RepositoryError::WrongKey,
+        Credentials::Password(_) | Credentials::Masterkey(_) => error.into(),
+    })?;
+    match opened.config().version {
+        FORMAT_VERSION => Ok(opened),
+        other => Err(RepositoryError::UnsupportedVersion(other)),
+    }
+}
+
+fn is_undecryptable(error: &RusticError) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<Box<RusticError>>());
+    error.is_code(DECRYPTION_FAILED) || cause.is_some_and(|cause| is_undecryptable(cause))
+}
+
+impl std::fmt::Debug for Repository {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Repository").finish_non_exhaustive()
+    }
+}

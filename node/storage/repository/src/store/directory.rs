@@ -1,0 +1,181 @@
+//! A repository in a directory.
+//!
+//! An unmounted share looks like an empty directory. Writing there would fill the host's own disk, and an empty list
+//! would make pruning take all data for unused. So once the `config` file has been seen, its absence is an error.
+
+use std::{
+    fs::{self, DirBuilder, DirEntry, File},
+    io::{self, ErrorKind, Write},
+    ops::Range,
+    os::unix::fs::{DirBuilderExt, FileExt},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use rustix::{
+    fs::{Advice, fadvise, statvfs},
+    io::Errno,
+};
+
+use super::{CONFIG, FILE_BYTES_MAX, LOCKS, Space, Store, StoreError};
+
+/// The directory for files that are being written, and the age at which one counts as abandoned.
+const TEMPORARY: &str = "tmp";
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct DirectoryStore {
+    root: PathBuf,
+    had_config: AtomicBool,
+}
+
+impl DirectoryStore {
+    pub(super) fn open(root: &Path) -> Result<Self, StoreError> {
+        match fs::read_dir(root) {
+            Ok(_) => Ok(Self { root: root.into(), had_config: AtomicBool::new(false) }),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::NoDirectory(root.into())),
+            Err(error) => Err(io_error(root, error)),
+        }
+    }
+
+    fn check_mounted(&self) -> Result<(), StoreError> {
+        let config = self.root.join(CONFIG);
+        let exists = config.try_exists().map_err(|error| io_error(&config, error))?;
+        if self.had_config.fetch_or(exists, Ordering::Relaxed) && !exists {
+            return Err(StoreError::Unmounted(self.root.clone()));
+        }
+        Ok(())
+    }
+
+    /// Creates the directory if necessary, durably.
+    fn ensure_directory(&self, directory: &Path) -> io::Result<()> {
+        let Some(parent) = directory.parent().filter(|_| directory != self.root && !directory.is_dir()) else {
+            return Ok(());
+        };
+        self.ensure_directory(parent)?;
+        match DirBuilder::new().mode(0o700).create(directory) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+            _ => sync_directory(parent),
+        }
+    }
+
+    fn write_file(&self, path: &Path, data: &[u8]) -> io::Result<()> {
+        let (temporary, parent) = (self.root.join(TEMPORARY), path.parent().unwrap_or(&self.root));
+        self.ensure_directory(&temporary)?;
+        self.ensure_directory(parent)?;
+        let mut file = tempfile::NamedTempFile::new_in(temporary)?;
+        file.as_file_mut().write_all(data)?;
+        file.as_file().sync_all()?;
+        // Only advice: backups should not displace the host's page cache.
+        let _ = fadvise(file.as_file(), 0, None, Advice::DontNeed);
+        file.persist(path)?;
+        sync_directory(parent)
+    }
+}
+
+impl Store for DirectoryStore {
+    fn prepare(&self) -> Result<(), StoreError> {
+        let mut directories =
+            ["data", "index", "keys", LOCKS, "snapshots"].map(|name| self.root.join(name)).into_iter();
+        directories.try_for_each(|it| self.ensure_directory(&it).map_err(|error| io_error(&it, error)))
+    }
+
+    fn list(&self, directory: &str) -> Result<Vec<(String, u64)>, StoreError> {
+        let directory = self.root.join(directory);
+        let files = files_below(&directory, 1).map_err(|error| io_error(&directory, error))?;
+        self.check_mounted()?;
+        Ok(files.into_iter().filter_map(|(it, meta)| Some((it.file_name().into_string().ok()?, meta.len()))).collect())
+    }
+
+    fn read(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, StoreError> {
+        let (file, path) = (self.root.join(path), path.to_owned());
+        let data = read_file(&file, range);
+        self.check_mounted()?;
+        data.map_err(|error| {
+            if error.kind() == ErrorKind::NotFound {
+                StoreError::NotFound { path }
+            } else if error.kind() == ErrorKind::UnexpectedEof || Errno::from_io_error(&error) == Some(Errno::IO) {
+                // EIO is a bad sector or a failed checksum, as the file system itself has just answered.
+                StoreError::Damaged { path }
+            } else {
+                io_error(&file, error)
+            }
+        })
+    }
+
+    fn write(&self, path: &str, data: &[u8]) -> Result<(), StoreError> {
+        self.check_mounted()?;
+        let path = self.root.join(path);
+        self.write_file(&path, data).map_err(|error| io_error(&path, error))
+    }
+
+    fn delete(&self, path: &str) -> Result<(), StoreError> {
+        self.check_mounted()?;
+        let path = self.root.join(path);
+        // Synced, so that a deleted backup cannot reappear after its data was pruned.
+        let deleted = fs::remove_file(&path).and_then(|()| sync_directory(path.parent().unwrap_or(&self.root)));
+        unless_gone(deleted).map(drop).map_err(|error| io_error(&path, error))
+    }
+
+    fn space(&self) -> Result<Option<Space>, StoreError> {
+        let space = statvfs(&self.root).map_err(|error| io_error(&self.root, error.into()))?;
+        let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
+        // Some FUSE file systems report no size.
+        Ok((total > 0).then_some(Space { total, free }))
+    }
+
+    fn collect_garbage(&self) -> Result<(), StoreError> {
+        let directory = self.root.join(TEMPORARY);
+        for (file, meta) in files_below(&directory, 0).map_err(|error| io_error(&directory, error))? {
+            if meta.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)) {
+                unless_gone(fs::remove_file(file.path())).map_err(|error| io_error(&file.path(), error))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_file(path: &Path, range: Option<Range<u64>>) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let range = range.map_or_else(|| file.metadata().map(|meta| 0..meta.len()), Ok)?;
+    let bytes = Some(range.end - range.start).filter(|bytes| *bytes <= FILE_BYTES_MAX);
+    let mut data = vec![0; bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(ErrorKind::FileTooLarge)?];
+    file.read_exact_at(&mut data, range.start)?;
+    Ok(data)
+}
+
+/// The files in a directory, and in `depth` levels of subdirectories. Others may delete files meanwhile.
+fn files_below(directory: &Path, depth: u8) -> io::Result<Vec<(DirEntry, fs::Metadata)>> {
+    let mut files = Vec::new();
+    for entry in unless_gone(fs::read_dir(directory))?.into_iter().flatten() {
+        let entry = entry?;
+        match unless_gone(fs::metadata(entry.path()))? {
+            Some(meta) if meta.is_file() => files.push((entry, meta)),
+            Some(meta) if meta.is_dir() && depth > 0 => files.extend(files_below(&entry.path(), depth - 1)?),
+            _ => {}
+        }
+    }
+    Ok(files)
+}
+
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    match File::open(directory)?.sync_all() {
+        // SMB and some FUSE file systems cannot sync directories.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        result => result,
+    }
+}
+
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+fn io_error(path: &Path, error: io::Error) -> StoreError {
+    if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+        return StoreError::Full;
+    }
+    StoreError::Io { path: path.into(), source: Arc::new(error) }
+}

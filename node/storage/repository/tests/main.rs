@@ -1,0 +1,8 @@
+//! Tests with real directories, stock restic and a real S3 server.
+
+mod backups;
+mod damage;
+mod fixture;
+mod pruning;
+mod s3;
+mod storage_faults;

@@ -1,0 +1,80 @@
+//! Pruning, and its races with backups and restores.
+
+use std::{fs, time::Duration};
+
+use pollux_repository::{CHUNK_BYTES, DELETION_DELAY, RepositoryError};
+
+use crate::fixture::*;
+
+#[test]
+fn space_is_freed_after_the_delay_and_a_running_restore_continues() {
+    let (vault, first) = (Vault::new(), random(1, 8 * CHUNK));
+    let old = vault.back_up(&first, None, &[]);
+    let second = [&first[..CHUNK], &random(2, 7 * CHUNK)].concat();
+    let new = vault.back_up(&second, Some(&old), &chunks(1..8));
+    let reader = vault.repository.open_backup(&old).unwrap();
+    vault.repository.delete_backups(&[old.metadata.id]).unwrap();
+    let read = || reader.disk("root")?.read(0..8 * CHUNK_BYTES);
+
+    for _ in 0..2 {
+        assert_eq!(vault.repository.prune(DELETION_DELAY).unwrap().deleted_bytes, 0);
+    }
+    assert!(read().unwrap().concat() == first);
+    vault.run("restic check --read-data");
+
+    assert!(vault.repository.prune(Duration::ZERO).unwrap().deleted_bytes >= 8 * CHUNK_BYTES);
+    assert!(read().unwrap_err().is_damage(), "without the delay the restore loses its packs");
+    assert_eq!(vault.listed(), [new.metadata.id]);
+    assert_restores(&vault.repository, &new, &second);
+}
+
+#[test]
+fn running_backup_keeps_both_pruners_out_but_not_other_backups() {
+    let vault = Vault::new();
+    let writer = vault.write(&random(1, CHUNK), None, &[]);
+    assert!(matches!(vault.repository.prune(Duration::ZERO), Err(RepositoryError::Locked { .. })));
+    assert!(!vault.shell("restic prune").status.success());
+    vault.back_up(&random(2, CHUNK), None, &[]);
+
+    commit(writer).unwrap();
+    vault.run("restic prune");
+    assert_eq!(vault.listed().len(), 2);
+}
+
+#[test]
+fn backup_whose_base_was_pruned_despite_its_lock_is_not_listed() {
+    for is_base_deleted in [false, true] {
+        let (vault, disk) = (Vault::new(), random(1, 2 * CHUNK));
+        let base = vault.back_up(&disk, None, &[]);
+        vault.back_up(&random(2, CHUNK), None, &[]);
+        let writer = vault.write(&disk, Some(&base), &[]);
+
+        // As `restic unlock --remove-all` does.
+        vault.files("locks").iter().for_each(|lock| fs::remove_file(lock).unwrap());
+        if is_base_deleted {
+            vault.repository.delete_backups(&[base.metadata.id]).unwrap();
+        }
+        vault.repository.prune(DELETION_DELAY).unwrap();
+
+        match commit(writer) {
+            Ok(backup) if !is_base_deleted => assert_restores(&vault.repository, &backup, &disk),
+            Err(RepositoryError::Incomplete { .. }) if is_base_deleted => assert_eq!(vault.listed().len(), 1),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn next_prune_brings_back_packs_that_a_late_one_removed() {
+    let (vault, disk) = (Vault::new(), random(1, 2 * CHUNK));
+    let backup = vault.back_up(&disk, None, &[]);
+    // The late prune has made its plan before the snapshot was written.
+    let (snapshot, aside) = (vault.files("snapshots").remove(0), vault.directory.path().join("aside"));
+    fs::rename(&snapshot, &aside).unwrap();
+    vault.repository.prune(DELETION_DELAY).unwrap();
+    fs::rename(&aside, &snapshot).unwrap();
+    assert!(restore(&vault.repository, &backup).unwrap_err().is_damage());
+
+    vault.repository.prune(Duration::ZERO).unwrap();
+    assert_restores(&vault.repository, &backup, &disk);
+}
