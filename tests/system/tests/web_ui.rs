@@ -3,7 +3,7 @@
 use std::fs;
 
 use pollux_system_tests::{
-    SETTLE, TestCluster,
+    ADDRESS, SETTLE, TestCluster,
     browser::{ENTER, TAB, WebDriverBrowser},
     exit, guest_image, wait_for,
 };
@@ -210,6 +210,40 @@ fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
     browser.click("//a[.='twin']");
     submit("Start", &[]);
     browser.wait_for_text("running");
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn search_finds_vms_and_events_beyond_the_first_page() {
+    let cluster = TestCluster::start(1);
+    for number in 0..=200 {
+        let _ = cluster.create_vm(&format!("vm-{number:03}"), "n1", ADDRESS, &["--no-start"]);
+    }
+    let browser = cluster.browser();
+    browser.sign_in();
+    let search = |text: &str| {
+        browser.click("//input[@type='search']");
+        browser.type_text(text);
+    };
+    let wait_for_rows =
+        |count: usize| browser.wait_for(&format!("document.querySelectorAll('#vms tbody tr').length == {count}"));
+
+    browser.wait_for_text("1 to 200 of 201");
+    browser.click("//a[.='Next']");
+    wait_for_rows(1);
+
+    search("VM-1");
+    browser.wait_for_text("100 VMs found");
+    browser.type_text("9");
+    wait_for_rows(10);
+    assert_eq!(browser.eval("[location.search, document.activeElement.value]"), json!(["?q=VM-19", "VM-19"]));
+
+    browser.open("/events");
+    browser.click("//a[.='Older']");
+    browser.wait_for_text("vm-000");
+    search("vm-200");
+    browser.wait_for("document.querySelector('.events').innerText.includes('vm-200')");
     assert_eq!(browser.errors(), [""; 0]);
 }
 

@@ -140,7 +140,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn map_matches_a_plain_list(old in size(), new in size(), fills in prop::collection::vec((size(), size()), 0..4)) {
+        fn map_matches_a_plain_list(
+            old in size(),
+            new in size(),
+            fills in prop::collection::vec((size(), size()), 0..4),
+        ) {
             let (mut map, mut list) = (ChunkMap::new(old), vec![Id::default(); chunk_count(old)]);
             for (number, (from, to)) in (1..).zip(fills) {
                 let align = |at: u64| at.next_multiple_of(CHUNK_BYTES).min(old);
@@ -156,7 +160,8 @@ mod tests {
 
             let map = map.resized(new);
             prop_assert!(map.chunks(0..new).map(|(_, id)| id).eq(list.iter().copied()));
-            let unknown: usize = map.ranges_where(|id| id.is_null()).iter().map(|it| chunk_count(it.end - it.start)).sum();
+            let unknown = map.ranges_where(|id| id.is_null());
+            let unknown: usize = unknown.iter().map(|it| chunk_count(it.end - it.start)).sum();
             prop_assert_eq!(unknown, list.iter().filter(|id| id.is_null()).count());
         }
     }
