@@ -9,7 +9,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustic_core::{Id, repofile::BlobType};
+use rustic_core::{FileType, Id, repofile::BlobType};
 
 use crate::{
     blob_codec::chunk_id,
@@ -58,9 +58,9 @@ impl Repository {
 
 /// Loads the index, and adds the files from which it may come to `files`.
 fn load_index(repository: &Repository, files: &mut BTreeSet<Id>) -> Result<BlobReader, RepositoryError> {
-    files.extend(repository.index_files()?);
+    files.extend(repository.file_ids(FileType::Index)?);
     let blobs = BlobReader::load(repository)?;
-    files.extend(repository.index_files()?);
+    files.extend(repository.file_ids(FileType::Index)?);
     Ok(blobs)
 }
 
@@ -162,7 +162,7 @@ impl BackupWriter {
     fn check_complete(&self, others: &[(BlobType, Id)]) -> Result<(), RepositoryError> {
         // Blobs leave the index only when its files are replaced: by a repair, or by a prune that ignored our lock.
         let repository = &self.blobs.repository;
-        let files = repository.index_files()?;
+        let files = repository.file_ids(FileType::Index)?;
         let is_current = self.index_files.is_subset(&files) && self.packs.index_files().is_subset(&files);
         let reloaded = if is_current { None } else { Some(BlobReader::load(repository)?) };
         let is_stored = |kind, id| match &reloaded {

@@ -11,13 +11,12 @@ use rustic_core::{
 };
 
 use crate::{
-    blob_codec::content_id,
     error::RepositoryError,
     lock::RepositoryLock,
     pack_format::{IndexedPack, parse_header},
     pack_writer::PackWriter,
     repository::Repository,
-    rustic_backend::{file_path, list_files, read_file},
+    rustic_backend::{file_path, read_file},
     store::StoreError,
 };
 
@@ -25,8 +24,8 @@ impl Repository {
     /// Indexes the intact packs that no index file lists, apart from these damaged files, and then deletes those.
     pub(crate) fn rebuild_index(&self, lock: &RepositoryLock, damaged: &BTreeSet<Id>) -> Result<(), RepositoryError> {
         let (rustic, writer) = (self.rustic(Some(lock))?, PackWriter::new(self));
-        let mut unlisted: BTreeSet<Id> = list_files(&*self.store, FileType::Pack)?.into_iter().map(|it| it.0).collect();
-        for id in self.index_files()?.difference(damaged) {
+        let mut unlisted = self.file_ids(FileType::Pack)?;
+        for id in self.file_ids(FileType::Index)?.difference(damaged) {
             let file: IndexFile = rustic.get_file(&IndexId::from(*id))?;
             file.packs.iter().chain(&file.packs_to_delete).for_each(|pack| _ = unlisted.remove(&*pack.id));
         }
@@ -45,7 +44,7 @@ impl Repository {
     /// stay until they are pruned.
     pub(crate) fn salvage_packs(&self, lock: &RepositoryLock, damaged: &BTreeSet<Id>) -> Result<(), RepositoryError> {
         let rustic = self.rustic(Some(lock))?;
-        for id in self.index_files()? {
+        for id in self.file_ids(FileType::Index)? {
             let mut file: IndexFile = rustic.get_file(&IndexId::from(id))?;
             let removed: Vec<IndexPack> = file.packs.extract_if(.., |pack| damaged.contains(&*pack.id)).collect();
             if removed.is_empty() {
@@ -55,8 +54,7 @@ impl Repository {
             removed.iter().try_for_each(|pack| self.copy_intact_blobs(pack, &writer))?;
             writer.flush()?;
             lock.validity().check()?;
-            let sealed = self.codec.seal_file(&file)?;
-            self.store.write(&file_path(FileType::Index, &content_id(&sealed)), &sealed)?;
+            self.write_file(FileType::Index, &self.codec.seal_file(&file)?)?;
             self.store.delete(&file_path(FileType::Index, &id))?;
         }
         Ok(())

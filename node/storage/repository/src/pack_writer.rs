@@ -13,11 +13,10 @@ use rustic_core::{FileType, Id, repofile::BlobType};
 use serde::Serialize;
 
 use crate::{
-    blob_codec::{SealedBlob, content_id},
+    blob_codec::SealedBlob,
     error::RepositoryError,
     pack_format::{IndexedBlob, IndexedPack, append_header},
     repository::{PACK_BYTES, Repository},
-    rustic_backend::file_path,
     store::{Space, StoreError},
 };
 
@@ -129,9 +128,7 @@ impl PackWriter {
         {
             return Err(StoreError::Full.into());
         }
-        let id = content_id(&pack.bytes);
-        self.repository.store.write(&file_path(FileType::Pack, &id), &pack.bytes)?;
-        Ok(id)
+        self.repository.write_file(FileType::Pack, &pack.bytes)
     }
 
     /// Indexes the packs that are stored.
@@ -144,11 +141,8 @@ impl PackWriter {
         if packs.is_empty() {
             return Ok(());
         }
-        let written = self.repository.codec.seal_file(&IndexFile { packs: &packs }).and_then(|sealed| {
-            let id = content_id(&sealed);
-            self.repository.store.write(&file_path(FileType::Index, &id), &sealed)?;
-            Ok(id)
-        });
+        let sealed = self.repository.codec.seal_file(&IndexFile { packs: &packs });
+        let written = sealed.and_then(|sealed| self.repository.write_file(FileType::Index, &sealed));
         let mut progress = self.progress.lock();
         let id = written.inspect_err(|_| progress.unindexed.extend(packs))?;
         progress.index_files.insert(id);

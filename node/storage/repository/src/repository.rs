@@ -15,11 +15,11 @@ use rustic_core::{
 };
 
 use crate::{
-    blob_codec::BlobCodec,
+    blob_codec::{BlobCodec, content_id},
     error::RepositoryError,
     keys::{RecoveryKey, RepositoryKey},
     lock::{LockMode, RepositoryLock},
-    rustic_backend::{RusticBackend, list_files},
+    rustic_backend::{RusticBackend, file_path, list_files},
     store::{self, Store, StoreError, StoreOptions},
 };
 
@@ -132,8 +132,15 @@ impl Repository {
         unlock(unopened(RusticBackend { store, lock, cache }, directory)?, &Credentials::Masterkey(self.key.0.clone()))
     }
 
-    pub(crate) fn index_files(&self) -> Result<BTreeSet<Id>, RepositoryError> {
-        Ok(list_files(&*self.store, FileType::Index)?.into_iter().map(|(id, _)| id).collect())
+    pub(crate) fn file_ids(&self, kind: FileType) -> Result<BTreeSet<Id>, StoreError> {
+        Ok(list_files(&*self.store, kind)?.into_iter().map(|(id, _)| id).collect())
+    }
+
+    /// Stores a file under the hash of its content, and returns that.
+    pub(crate) fn write_file(&self, kind: FileType, content: &[u8]) -> Result<Id, RepositoryError> {
+        let id = content_id(content);
+        self.store.write(&file_path(kind, &id), content)?;
+        Ok(id)
     }
 
     pub(crate) fn load_index(&self) -> Result<Index, RepositoryError> {

@@ -44,7 +44,7 @@ impl Repository {
     /// [`RepositoryError::Locked`], or a failure of the storage. Damage is no error.
     pub fn verify(&self, percent: u8) -> Result<VerifyReport, RepositoryError> {
         let (lock, mut report) = (self.lock(LockMode::Shared)?, VerifyReport::default());
-        let damaged = self.damaged_among(FileType::Index, self.index_files()?, &mut report)?;
+        let damaged = self.damaged_among(FileType::Index, self.file_ids(FileType::Index)?, &mut report)?;
         if !damaged.is_empty() {
             self.rebuild_index(&lock, &damaged)?;
         }
@@ -54,7 +54,7 @@ impl Repository {
         if !damaged.is_empty() {
             self.salvage_packs(&lock, &damaged)?;
         }
-        self.damaged_among(FileType::Snapshot, self.snapshot_files()?, &mut report)?;
+        self.damaged_among(FileType::Snapshot, self.file_ids(FileType::Snapshot)?, &mut report)?;
         self.check_backups(&mut report)?;
         if !report.damaged_backups.is_empty() {
             // An index file may be missing, or a pack may be readable again.
@@ -69,12 +69,9 @@ impl Repository {
     /// # Errors
     /// A failure of the storage.
     pub fn delete_damaged_snapshots(&self) -> Result<(), RepositoryError> {
-        let damaged = self.damaged_among(FileType::Snapshot, self.snapshot_files()?, &mut VerifyReport::default())?;
+        let damaged =
+            self.damaged_among(FileType::Snapshot, self.file_ids(FileType::Snapshot)?, &mut VerifyReport::default())?;
         damaged.iter().try_for_each(|id| Ok(self.store.delete(&file_path(FileType::Snapshot, id))?))
-    }
-
-    fn snapshot_files(&self) -> Result<BTreeSet<Id>, StoreError> {
-        Ok(list_files(&*self.store, FileType::Snapshot)?.into_iter().map(|(id, _)| id).collect())
     }
 
     /// The files that are wrong twice in a row: once might be a fault in transit. Only a pack counts as damaged if it
