@@ -141,6 +141,8 @@ pub struct VmCore {
     /// True if the kernel's fence has expired while the gate was open.
     fenced: bool,
     proposals: Vec<PendingProposal>,
+    /// The view was advanced by an outcome while `Leased` was in flight, and may lack it until the log catches up.
+    may_lack_lease: bool,
     last_ticket: VmEffectTicket,
     /// No proposal before this time, because one was refused.
     backoff_until: Millis,
@@ -197,6 +199,7 @@ impl VmCore {
             gate: None,
             fenced: false,
             proposals: vec![],
+            may_lack_lease: false,
             last_ticket: VmEffectTicket(0),
             backoff_until: 0,
             pending_read: None,
@@ -291,10 +294,14 @@ impl VmCore {
     #[must_use]
     pub fn needs_lease(&self) -> bool {
         // A `Leased` in flight may count for a protection that this node has not seen yet.
-        let proposed = self.has_pending(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })));
+        let proposed = self.is_proposing_lease() || self.may_lack_lease;
         let needs = |record: &VmRecordForActor| record.owned_by(self.me) && (proposed || record.needs_lease());
         let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_) | VmRole::Keeping(_));
         runs && self.view.vm.as_ref().is_some_and(needs)
+    }
+
+    fn is_proposing_lease(&self) -> bool {
+        self.has_pending(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })))
     }
 
     /// The progress of keeping the guest for the daemon's next incarnation.
@@ -397,7 +404,7 @@ impl VmCore {
     }
 
     fn update_view(&mut self, view: VmReplicatedState) {
-        self.view = view;
+        (self.view, self.may_lack_lease) = (view, false);
         self.confirmed
             .take_if(|confirmation| !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record)));
     }
@@ -414,6 +421,7 @@ impl VmCore {
                     && (index > self.view.index || self.view.vm.as_ref() == Some(&record))
                 {
                     self.view = VmReplicatedState { index, vm: Some(record) };
+                    self.may_lack_lease |= self.is_proposing_lease();
                     // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
                     // from following this entry (safety rule 7).
                     let is_new =

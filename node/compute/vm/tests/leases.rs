@@ -47,6 +47,24 @@ fn owner_commits_to_lease_during_migration() {
 }
 
 #[test]
+fn lease_commitment_counts_if_another_outcome_overtakes_it() {
+    let mut rig = VmCoreTestRig::with_running_guest();
+    (rig.record.protection, rig.record.leased) = (Protection::Restart, false);
+    let (lease, _) = proposal(&rig.commit(5, migrating_out(OP))).expect("it commits to a lease");
+    (rig.record.protection, rig.record.cancel) = (Protection::None, true);
+    let abort = rig.publish();
+
+    // The VM is protected again, and one entry has both proposals. Only their outcomes reach this node.
+    rig.reply(&abort, owned(5));
+    rig.send(VmEvent::ProposalApplied { ticket: lease, index: rig.index, outcome: owned(5) });
+    assert!(rig.core.needs_lease());
+
+    rig.record.cancel = false;
+    rig.commit(5, running(ME));
+    assert!(!rig.core.needs_lease(), "the log shows that the protection has ended since");
+}
+
+#[test]
 fn lease_commitment_of_source_binds_the_target() {
     // A user protects the migrating VM, and its source commits to a lease. The target switches over before it sees
     // either.
