@@ -160,6 +160,7 @@ fn hotplug_in_lockstep_keeps_guest_protected() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guest_survives_owner_crash_during_disk_hotplug() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_in_lockstep(&cluster);

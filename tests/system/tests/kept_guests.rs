@@ -147,6 +147,7 @@ fn terminate_at(cluster: &TestCluster, guest: &TestGuestClient, point: Failpoint
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn daemon_may_die_at_any_point_of_handover() {
     let (_dir, cluster) = start_cluster();
     let (guest, _) = cluster.boot_vm("n1");

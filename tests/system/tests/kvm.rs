@@ -21,6 +21,7 @@ fn wait_clock(guest: &TestGuestClient, lag_ms: i64) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn kvm_guest_migrates_and_has_huge_pages() {
     under_kvm(|| {
         let cluster = TestCluster::start(2);

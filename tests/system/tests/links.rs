@@ -15,6 +15,7 @@ fn sent_bytes(cluster: &TestCluster, node: &str, interface: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn lockstep_and_disk_writes_continue_when_either_link_fails() {
     let cluster = TestCluster::start_with_two_links(3);
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);

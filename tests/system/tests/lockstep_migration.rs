@@ -73,6 +73,7 @@ fn guest_stays_protected_through_migrations_and_drains() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn drain_migrates_secondary_replicas_if_needed() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);
@@ -180,6 +181,7 @@ fn guest_survives_owner_crash_during_regroup_or_load() {
 
 /// The guest has run there and written to its disk, and the secondary has only the epoch with which the pair began.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guest_survives_new_owner_crash_before_first_epoch() {
     run_cases(&[
         (KilledNode::Target, Failpoint::EpochHalted, true),
@@ -251,6 +253,7 @@ fn a_replica_moves_away_from_the_secondary_once_another_node_has_its_copy() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_disk_grows_in_lockstep_and_has_its_new_size_wherever_the_guest_goes_on() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);

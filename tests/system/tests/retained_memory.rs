@@ -85,6 +85,7 @@ fn a_node_that_returns_soon_gets_only_what_has_changed() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn large_initial_copy_is_abandoned_for_returning_node() {
     let cluster = TestCluster::start(3);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--memory", "1G"]);

@@ -4,6 +4,7 @@ use pollux_lab::LabPort;
 use pollux_system_tests::{SETTLE, TestCluster, Vm, exit, wait_for};
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn protected_vm_leaves_a_host_without_uplink() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);

@@ -119,6 +119,7 @@ fn cloned_cloud_image_gets_new_identity() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn incremental_backups_restore_the_volume() {
     let cluster = TestCluster::start(2);
     let dir = cluster.dir("n1");

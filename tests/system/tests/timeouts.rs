@@ -21,6 +21,7 @@ const ROLE: &str = "POLLUX_TEST_TIMES_OUT";
 const LAB: &str = "lab=";
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
     if let Ok(role) = env::var(ROLE) {
         time_out(&role);
