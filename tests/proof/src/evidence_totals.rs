@@ -1,6 +1,6 @@
 //! Aggregates the evidence. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pollux_chaos::judge::verdict::ChaosVerdict;
 use pollux_sim::{FailedSeed, FaultHits};
@@ -18,8 +18,8 @@ pub struct EvidenceTotals<'a> {
     pub open: Vec<(&'a FinishedSoakSlice, &'a FailedSeed)>,
     /// Fixed violations.
     pub fixed: Vec<&'a FixedViolationEvidence>,
-    /// Machines that it was made on.
-    pub machines: BTreeSet<SoakTestHostInfo>,
+    /// Machines that it was made on, with the time on each, in seconds.
+    pub machines: BTreeMap<SoakTestHostInfo, u64>,
 }
 
 /// The slices of one kind of work.
@@ -105,7 +105,7 @@ impl<'a> EvidenceTotals<'a> {
         slice.milestones.iter().for_each(|(name, times)| *sum.milestones.entry(name).or_default() += times);
 
         self.open.extend(slice.broken.iter().map(|broken| (slice, broken)));
-        self.machines.insert(slice.machine);
+        *self.machines.entry(slice.machine).or_default() += slice.seconds;
         let known = self.commits.iter().position(|known| known.commit == slice.commit);
         let at = known.unwrap_or_else(|| {
             let FinishedSoakSlice { commit, level, date, .. } = slice;

@@ -55,6 +55,8 @@ const NOT_COVERED: &str = "
 
 - **Several machines.** A lab's nodes and monitors share one kernel, clock, disk and memory. Independent failures of
   networks, disks and power supplies are only simulated.
+- **Hardware virtualisation.** The labs with KVM ran on an emulated AMD host (`deploy/kvm-host`). Their time is that
+  host's, whose clocks run six times slower.
 - **Other guests.** Lab guests are small and write little. Full Debian guests have their own tests
   (`deploy/test --all`), without random faults.
 - **The fault `reset`**, which would take down all nodes of a lab. One test applies it to a host with its own kernel
@@ -197,14 +199,15 @@ fn describe(work: SoakTestKind) -> String {
     format!("**{work}**: {what}")
 }
 
-fn machine(machine: &SoakTestHostInfo) -> String {
+fn machine((machine, seconds): (&SoakTestHostInfo, &u64)) -> String {
     let SoakTestHostInfo { cores, memory_gib, kvm } = machine;
     let (what, guests) = match kvm {
         None => ("simulations", ""),
         Some(true) => ("labs", ", with KVM"),
         Some(false) => ("labs", ", without KVM, so guests were emulated"),
     };
-    format!("{what} on {cores} cores and {memory_gib} GiB{guests}")
+    let plural = if *cores == 1 { "" } else { "s" };
+    format!("{} of {what} on {cores} core{plural} and {memory_gib} GiB{guests}", duration(*seconds))
 }
 
 fn duration(seconds: u64) -> String {
@@ -273,7 +276,8 @@ mod tests {
                 "| protocol | cut | 0 | 0 | 0 | 0 |",
                 "| protocol | rare-moment | 4 times |",
                 "| beef | 4 | 2026-12-24 | 40 | 0 |",
-                "simulations on 2 cores and 24 GiB; labs on 2 cores and 24 GiB, without KVM",
+                "min of simulations on 2 cores and 24 GiB; ",
+                "min of labs on 2 cores and 24 GiB, without KVM",
             ],
         );
     }
