@@ -51,7 +51,8 @@ pub(crate) fn run(workspace: &BenchWorkspace, options: &ScaleBenchOptions) -> Re
     let mut rows = Vec::new();
     for vms in options.vms.iter().copied() {
         eprintln!("bench: {} hosts and {vms} VMs", options.hosts);
-        let lab = workspace.lab_up(VOTERS, 1)?;
+        // Not in `/run`, where syncs usually cost nothing.
+        let lab = workspace.lab_up(VOTERS, 1, Some(workspace.files.join(format!("lab-{vms}"))))?;
         // The runtime's threads inherit the namespace, and with it the nodes' network.
         let measure = || Runtime::new()?.block_on(Box::pin(measure(workspace, &lab, options, vms)));
         rows.extend(lab.host("n1")?.in_netns(measure)??);

@@ -87,10 +87,10 @@ impl BenchWorkspace {
         Ok((Self { lab: lab.clone(), files: path, programs, runtime }, BenchWorkspaceCleanup { lab, files, sweeper }))
     }
 
-    /// Brings up the lab.
-    pub(crate) fn lab_up(&self, nodes: u8, links: u8) -> Result<Lab> {
+    /// Brings up the lab, by default with its files in `/run`.
+    pub(crate) fn lab_up(&self, nodes: u8, links: u8, dir: Option<PathBuf>) -> Result<Lab> {
         let daemon = LabDaemonProgram::Pollux(self.programs.pollux.clone());
-        Ok(Lab::up(&LabConfig { name: self.lab.clone(), nodes, links, daemon, dir: None })?)
+        Ok(Lab::up(&LabConfig { name: self.lab.clone(), nodes, links, daemon, dir })?)
     }
 }
 
@@ -131,7 +131,7 @@ impl BenchTestbed {
 
     pub(crate) fn with_links(workspace: &BenchWorkspace, links: u8) -> Result<Self> {
         let BenchWorkspace { files, programs, runtime, .. } = workspace.clone();
-        let lab = workspace.lab_up(NODES, links)?;
+        let lab = workspace.lab_up(NODES, links, None)?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
         Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true, links })

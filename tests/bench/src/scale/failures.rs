@@ -25,7 +25,6 @@ pub(super) async fn power_cut(cluster: &LargeCluster<'_>) -> Result<Vec<Figure>>
     let is_claimed = |vm: &Vm| vm.phase.owner().is_some_and(|owner| !before.is_current(owner));
     cluster.wait_for("all VMs to be claimed", |state| running(state).all(is_claimed)).await?;
     let claimed = started.elapsed();
-    cluster.wait_for("all leases", |state| running(state).all(|vm| vm.leased)).await?;
     cluster.wait_healthy().await?;
     let elections = cluster.leader("n1").await?.1 - term;
     Ok(vec![
@@ -53,8 +52,8 @@ pub(super) async fn rack_loss(cluster: &LargeCluster<'_>) -> Result<Vec<Figure>>
     };
     cluster.wait_for("all restarts", |state| all_lost(state, |_| true)).await?;
     let decided = started.elapsed();
-    cluster.wait_for("all VMs to run again", |state| all_lost(state, |vm| vm.leased)).await?;
-    let leased = started.elapsed();
+    cluster.wait_for("all VMs to run again", |state| all_lost(state, |vm| vm.phase.owner().is_some())).await?;
+    let claimed = started.elapsed();
     // A lease that is late now is measured when it has been renewed.
     let fence = Duration::from_millis(FENCE_MS);
     sleep(fence).await;
@@ -66,7 +65,7 @@ pub(super) async fn rack_loss(cluster: &LargeCluster<'_>) -> Result<Vec<Figure>>
     let events = cluster.state().last_event - state.last_event;
     Ok(vec![
         ("rack lost: s until every restart is decided".into(), decided.as_secs_f64(), Some(Goal::AtMost(10.0))),
-        ("rack lost: s until every VM is claimed".into(), leased.as_secs_f64(), None),
+        ("rack lost: s until every VM is claimed".into(), claimed.as_secs_f64(), None),
         ("rack lost: elections".into(), elections as f64, Some(Goal::AtMost(0.0))),
         ("rack lost: hosts with a late lease".into(), late as f64, Some(Goal::AtMost(0.0))),
         ("rack lost: s between lease renewals, at most".into(), longest.as_secs_f64(), None),

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use pollux_link::{LinkFault, LinkFaultDirection, LinkFaultKind, NodeTlsIdentity, QuicEndpoint, QuicEndpointOptions};
@@ -31,6 +31,7 @@ use super::played_rpcs::{PlayedService, now_ms};
 /// The daemon's intervals and timeouts.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -102,12 +103,22 @@ impl PlayedHost {
         self.world.off.lock().insert(self.node);
     }
 
-    /// Proposes a command once.
+    /// Proposes a command, with a daemon's retries.
     pub(super) async fn commit(&self, command: Command) -> Result<ApplyOutcome> {
+        let (started, is_claim) = (Instant::now(), matches!(command, Command::Vm(VmCommand::Claim { .. })));
         let proposal =
             Proposal { id: OpId(rand::random()), by: self.node, at: now_ms(), user: None, trigger: None, command };
-        let applied = self.consensus.propose(&self.endpoint, proposal, PROPOSE_TIMEOUT).await;
-        let applied = applied.with_context(|| format!("a proposal of {} was not committed", self.name))?;
+        let applied = loop {
+            if let Some(applied) = self.consensus.propose(&self.endpoint, proposal.clone(), ATTEMPT_TIMEOUT).await {
+                break applied;
+            }
+            ensure!(started.elapsed() < PROPOSE_TIMEOUT, "a proposal of {} was not committed", self.name);
+            sleep(RETRY_DELAY).await;
+        };
+        // A daemon starts no guest on a reply this old (safety rule 3).
+        if is_claim && started.elapsed() > Duration::from_millis(CONFIRMATION_AGE_MS) {
+            self.consensus.linearizable(&self.endpoint, READ_TIMEOUT).await;
+        }
         self.consensus.committed().wait_for(|committed| *committed >= applied.index).await?;
         Ok(applied.outcome.into_result()?)
     }
