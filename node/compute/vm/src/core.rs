@@ -420,8 +420,10 @@ impl VmCore {
                     && record.apply_committed(self.me, *generation, &proposal.command)
                     && (index > self.view.index || self.view.vm.as_ref() == Some(&record))
                 {
+                    // A pair that protects the VM ends the commitment.
+                    let is_paired = record.pair.as_ref().is_some_and(|pair| pair.protects);
+                    self.may_lack_lease = !is_paired && (self.may_lack_lease || self.is_proposing_lease());
                     self.view = VmReplicatedState { index, vm: Some(record) };
-                    self.may_lack_lease |= self.is_proposing_lease();
                     // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
                     // from following this entry (safety rule 7).
                     let is_new =
