@@ -11,12 +11,13 @@
 //! ```
 //!
 //! Occasionally the guest migrates to another host, whose mirror starts with or without the first one's seal, or it
-//! returns to the first. Replicas are added and removed.
+//! returns to the first. Replicas are added and removed, and incremental backups are taken.
 //!
 //! For each unit the oracle knows the values a correct disk could return: the last acknowledged one; that of a failed
 //! or interrupted request; after a power failure, anything no older than the last flush. A read must return one of
 //! them, which then stays fixed. After faults stop, all replicas must be in sync, identical and legal.
 
+mod backup_model;
 mod guest_io_model;
 mod guest_migration;
 mod milestone;

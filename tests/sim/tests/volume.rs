@@ -28,10 +28,10 @@ fn fixed_seeds_break_no_rule_and_converge() {
     let total = sum_seeds(SEEDS, |seed| run(seed, &VolumeSimSettings::default()));
     // A simulation in which nothing happens proves nothing either.
     let VolumeSimOutcome { acknowledged, parked, hosts, left, joined, added, removed, compared, .. } = total;
-    let VolumeSimOutcome { migrated, sealed, returned, stopped, .. } = total;
+    let VolumeSimOutcome { migrated, sealed, returned, stopped, backups, .. } = total;
     let busy =
         acknowledged > SEEDS * 100 && parked > SEEDS * 10 && hosts > SEEDS * 2 && left > SEEDS && joined > SEEDS / 3;
-    let busy = busy && compared > SEEDS * 10 && added > SEEDS / 4 && removed > SEEDS / 4;
+    let busy = busy && compared > SEEDS * 10 && added > SEEDS / 4 && removed > SEEDS / 4 && backups > SEEDS * 2;
     let busy = busy && migrated > SEEDS / 2 && sealed > SEEDS / 2 && returned > SEEDS / 4 && stopped > SEEDS / 20;
     assert!(busy, "too little happened: {total:?}");
 }
@@ -96,4 +96,14 @@ fn a_faked_digest_is_found() {
 #[test]
 fn holding_a_request_for_ever_is_found() {
     assert_detected(HoldForEver, &["rule 16"]);
+}
+
+#[test]
+fn detects_changed_blocks_missing_from_the_log() {
+    assert_detected(UnloggedChanges, &["rule 31"]);
+}
+
+#[test]
+fn detects_untracked_resync_writes() {
+    assert_detected(UntrackedResync, &["rule 31"]);
 }

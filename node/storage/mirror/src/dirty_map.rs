@@ -6,7 +6,7 @@
 //! costs resync, never data. After any crash or shutdown [`ReplicaDirtyBitmaps::replay`] returns a superset of the true state.
 //!
 //! A replica's missing data is recorded only when its extent settles: until then the extent is active, and all of it
-//! counts as missing.
+//! counts as missing. The same holds for [changed blocks](crate::ChangedBlocks).
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::ops::Range;
@@ -14,7 +14,10 @@ use core::ops::Range;
 use pollux_wire::id::ReplicaId;
 use serde::{Deserialize, Serialize};
 
-use crate::bitmap::{ExtentSet, VolumeChunkSet};
+use crate::{
+    bitmap::{ExtentSet, VolumeChunkSet},
+    changed_blocks::{ChangedBlocks, ChangedBlocksUpdate},
+};
 
 /// Maximum number of tracked out-of-sync replicas: a volume has at most four replicas (during a storage migration),
 /// including this one.
@@ -25,12 +28,15 @@ const MISSING_MAX: usize = 3;
 pub struct ReplicaDirtyBitmaps {
     active: ExtentSet,
     missing: BTreeMap<ReplicaId, VolumeChunkSet>,
+    /// Stored and sent separately, because older versions read this encoding.
+    #[serde(skip)]
+    changes: ChangedBlocks,
 }
 
 /// An update to the dirty map.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum DirtyMapRecord {
-    /// A full snapshot, which starts a log.
+    /// A snapshot of everything but the changed blocks, which starts a log.
     Whole(ReplicaDirtyBitmaps),
     /// These extents may differ from here on.
     Active(ExtentSet),
@@ -44,6 +50,8 @@ pub enum DirtyMapRecord {
     Returned(ReplicaId),
     /// This replica has joined the set: only these extents may differ, and it knows of no missing replica.
     Welcome(ExtentSet),
+    /// An update to the changed blocks. Versions below level 7 cannot read it.
+    Changes(ChangedBlocksUpdate),
 }
 
 /// The reason why a record cannot be made.
@@ -69,6 +77,38 @@ impl ReplicaDirtyBitmaps {
     pub fn begin_write(&mut self, range: &Range<u64>) {
         assert!(self.before_write(range).is_none(), "a write to {range:?} begins before it is marked (rule 14)");
         self.missing.values_mut().for_each(|lacks| lacks.insert(range));
+        self.changes.record(range);
+    }
+
+    /// True if [`Self::begin_write`] has something to record.
+    #[must_use]
+    pub fn records_writes(&self) -> bool {
+        !self.missing.is_empty() || !self.changes.is_empty()
+    }
+
+    /// The record that must precede `next` in the log, if any: the changed blocks in extents that cease to be active.
+    #[must_use]
+    pub fn changes_before(&self, next: &DirtyMapRecord) -> Option<DirtyMapRecord> {
+        let changes = match next {
+            DirtyMapRecord::Settled(extents, _) => self.changes.within(extents),
+            DirtyMapRecord::Welcome(_) => self.changes.within(&self.active),
+            DirtyMapRecord::Whole(_)
+            | DirtyMapRecord::Active(_)
+            | DirtyMapRecord::Missing(..)
+            | DirtyMapRecord::Regained(..)
+            | DirtyMapRecord::Returned(_)
+            | DirtyMapRecord::Changes(_) => None,
+        };
+        changes.map(|changes| DirtyMapRecord::Changes(ChangedBlocksUpdate::Add(changes)))
+    }
+
+    /// The records with which a new log begins.
+    #[must_use]
+    pub fn snapshot(&self) -> Vec<DirtyMapRecord> {
+        let marks = Self { active: self.active.clone(), missing: self.missing.clone(), ..Self::default() };
+        let set = |(id, chunks): (_, &VolumeChunkSet)| ChangedBlocksUpdate::Set(id, chunks.clone());
+        let changes = self.changes.iter().map(set).map(DirtyMapRecord::Changes);
+        core::iter::once(DirtyMapRecord::Whole(marks)).chain(changes).collect()
     }
 
     /// The record for extents that have settled.
@@ -130,6 +170,7 @@ impl ReplicaDirtyBitmaps {
                 self.active = extents.clone();
                 self.missing.clear();
             }
+            DirtyMapRecord::Changes(update) => self.changes.apply(update),
         }
     }
 
@@ -140,6 +181,7 @@ impl ReplicaDirtyBitmaps {
         records.into_iter().for_each(|record| marks.apply(record));
         let active = VolumeChunkSet::from(&marks.active);
         marks.missing.values_mut().for_each(|lacks| lacks.union(&active));
+        marks.changes.record_all(&active);
         marks
     }
 
@@ -153,6 +195,18 @@ impl ReplicaDirtyBitmaps {
     #[must_use]
     pub fn missing(&self) -> &BTreeMap<ReplicaId, VolumeChunkSet> {
         &self.missing
+    }
+
+    /// The chunks that may have changed since each tracked moment.
+    #[must_use]
+    pub fn changes(&self) -> &ChangedBlocks {
+        &self.changes
+    }
+
+    /// Adds the changed blocks that were sent beside the rest.
+    #[must_use]
+    pub fn with_changes(self, changes: ChangedBlocks) -> Self {
+        Self { changes, ..self }
     }
 }
 

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
-    resync_plan::{ReplicaDirtyMap, ResyncPlan, plan_resync},
+    changed_blocks::ChangedBlocks,
+    resync_plan::{InheritedChanges, ReplicaDirtyMap, ResyncPlan, plan_resync},
 };
 
 /// Confirms that all members of the set are equal.
@@ -27,6 +28,9 @@ pub struct MirrorHandoverSeal {
     pub members: BTreeSet<ReplicaId>,
     /// Extents that may not be on stable storage everywhere.
     pub active: ExtentSet,
+    /// The changed blocks. A replica that is reopened counts its active extents as changed, so these are more precise.
+    #[serde(default)]
+    pub changes: ChangedBlocks,
 }
 
 /// The reason why a live guest cannot continue with its volume.
@@ -88,6 +92,7 @@ pub fn take_over(
             missing.union(&unflushed);
         }
     }
+    plan.changes = InheritedChanges::collect(seal.changes.clone(), members, &plan.missing, reports);
     let complete = members.iter().any(|id| plan.missing.get(id).is_some_and(VolumeChunkSet::is_empty));
     if complete { Ok(plan) } else { Err(VolumeTakeoverError::WritesLost) }
 }
@@ -111,7 +116,8 @@ mod tests {
     }
 
     fn seal() -> MirrorHandoverSeal {
-        MirrorHandoverSeal { generation: Generation(7), version: 3, members: BOTH.into(), active: extent(1) }
+        let changes = ChangedBlocks::default();
+        MirrorHandoverSeal { generation: Generation(7), version: 3, members: BOTH.into(), active: extent(1), changes }
     }
 
     /// The first two of three replicas are the set, and extent 1 was being written.

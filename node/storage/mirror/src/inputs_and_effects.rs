@@ -7,6 +7,7 @@ use pollux_wire::id::{Generation, ReplicaId};
 
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
+    changed_blocks::ChangeId,
     handover_seal::MirrorHandoverSeal,
     request::{DiskRangeDigest, GuestIoId, GuestIoRequest, ReplicaOp, ReplicaOpError, ReplicaOpTag, RequestResult},
 };
@@ -121,6 +122,11 @@ pub enum MirrorInput {
     Prefer(Vec<ReplicaId>),
     /// The volume has this size now, in bytes; the new part is a hole on every replica.
     Grown(u64),
+    /// Track the chunks that change from now on, in [`crate::Mirror::changes`] and on the replicas. Every node must have
+    /// level 7. Ignored while the mirror is sealed.
+    TrackChanges(ChangeId),
+    /// Stop tracking changes for all other IDs, under the same conditions.
+    RetainChanges(BTreeSet<ChangeId>),
     /// Compare all members in this range, piece by piece, as far as credit allows: one [`MirrorEffect::Compared`] for each
     /// piece, in order. Replaces a comparison in progress; an empty range only stops that. A comparison ends silently
     /// when the mirror is sealed or finishes.

@@ -26,6 +26,7 @@
 //!   sequential writers.
 //! - [`plan_resync`]: determines what to resync, and from where, after a crash or when a replica returns (rules 14 and 15).
 //!   [`take_over`] does so after a clean handover to another mirror; with a [`MirrorHandoverSeal`] nothing has to be copied.
+//! - [`ChangedBlocks`]: the chunks written since a backup, on each replica and in the mirror (rule 31).
 //! - [`UndoLog`]: the writes that a replica rolls back when a lockstep guest resumes there from the end of an epoch.
 //!
 //! **Two replicas differ** at most within the union of their active extents. An extent is active on a replica from
@@ -38,6 +39,7 @@ extern crate alloc;
 extern crate std;
 
 mod bitmap;
+mod changed_blocks;
 mod dirty_map;
 mod extent_premarking;
 mod handover_seal;
@@ -50,6 +52,7 @@ mod resync_plan;
 mod undo_log;
 
 pub use bitmap::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, ExtentSet, VolumeChunkSet};
+pub use changed_blocks::{CHANGE_IDS_MAX, ChangeId, ChangedBlocks, ChangedBlocksUpdate};
 pub use dirty_map::{DirtyMapError, DirtyMapRecord, ReplicaDirtyBitmaps};
 pub use extent_premarking::ExtentPremarker;
 pub use handover_seal::{MirrorHandoverSeal, VolumeTakeoverError, take_over};
@@ -61,7 +64,7 @@ pub use request::{
     DiskRangeDigest, GuestIoId, GuestIoRequest, MirrorGuestIoKind, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
     ReplicaOpTag, RequestResult, WriteKind,
 };
-pub use resync_plan::{ReplicaDirtyMap, ResyncPlan, plan_resync};
+pub use resync_plan::{InheritedChanges, ReplicaDirtyMap, ResyncPlan, plan_resync};
 pub use undo_log::{DiskWriteUndoStep, EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError};
 
 /// Milliseconds since an arbitrary point in this daemon incarnation.

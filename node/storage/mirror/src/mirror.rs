@@ -1,6 +1,7 @@
 //! The mirror state machine, which runs on the guest's node: state, limits and event dispatch.
 
 mod add_remove_replicas;
+mod change_tracking;
 mod compare;
 mod guest_io;
 mod in_sync_set;
@@ -24,6 +25,7 @@ use self::{
 use crate::{
     Millis,
     bitmap::{ExtentSet, VolumeChunkSet},
+    changed_blocks::ChangedBlocks,
     hot_extents::HotExtents,
     inputs_and_effects::{MirrorEffect, MirrorInput, MirrorStatus, MirrorStopReason, ReplicaStatus},
     range_locks::RangeLocks,
@@ -109,6 +111,11 @@ pub struct Mirror {
     bitmap_updates: BTreeMap<ReplicaOpTag, (ReplicaId, ReplicaId)>,
     /// Pending requests to members to drop a bitmap.
     bitmap_removals: BTreeSet<ReplicaOpTag>,
+    changes: ChangedBlocks,
+    /// Members that are about to be sent all changed blocks.
+    lacking_changes: BTreeSet<ReplicaId>,
+    /// Pending updates of the members' changed blocks. No write begins meanwhile.
+    change_updates: BTreeSet<ReplicaOpTag>,
     /// The mirror's own flush, which lets extents settle.
     flush: Option<MirrorInitiatedFlush>,
     /// Abandoned writes still in flight to an out-of-sync replica. Copies to the same range must wait for them.
@@ -196,6 +203,8 @@ enum ReplicaOpPurpose {
     Digest,
     /// [`ReplicaOp::RemoveBitmap`] for a removed replica.
     RemoveBitmap,
+    /// [`ReplicaOp::TrackChanges`].
+    TrackChanges,
     /// Nobody waits for it.
     Detached,
 }
@@ -251,6 +260,9 @@ impl Mirror {
             released: BTreeSet::new(),
             bitmap_updates: BTreeMap::new(),
             bitmap_removals: BTreeSet::new(),
+            changes: ChangedBlocks::default(),
+            lacking_changes: BTreeSet::new(),
+            change_updates: BTreeSet::new(),
             flush: None,
             stragglers: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
@@ -324,6 +336,8 @@ impl Mirror {
             MirrorInput::Fenced => self.stop(MirrorStopReason::Stale, &mut fx),
             MirrorInput::Prefer(prefer) => self.prefer = prefer,
             MirrorInput::Grown(size) => self.size = self.size.max(size),
+            MirrorInput::TrackChanges(id) => self.track_changes(id, &mut fx),
+            MirrorInput::RetainChanges(ids) => self.retain_changes(ids, &mut fx),
             MirrorInput::Compare { range, authority, repair } => self.compare(range, authority, repair),
             MirrorInput::CompareBehindCopy { authority, new } => self.compare_behind_copy(authority, new),
             MirrorInput::Digest { tag, digest } => self.on_digest(tag, digest, &mut fx),
@@ -390,6 +404,7 @@ impl Mirror {
             return;
         }
         self.poll_requests(fx);
+        self.send_changes(fx);
         self.admit(fx);
         // Handles reads that have just begun.
         self.poll_requests(fx);
@@ -430,6 +445,10 @@ impl Mirror {
             (ReplicaOpPurpose::JoinNotice, Ok(())) => self.on_join_notice_done(replica, tag, fx),
             (ReplicaOpPurpose::UpdateBitmap, _) => self.on_bitmap_stored(tag, outcome.as_ref().err(), fx),
             (ReplicaOpPurpose::RemoveBitmap, _) => drop(self.bitmap_removals.remove(&tag)),
+            (ReplicaOpPurpose::TrackChanges, _) => {
+                self.change_updates.remove(&tag);
+                self.freed = true;
+            }
             (ReplicaOpPurpose::Digest, _) => self.finish_digest(replica, tag, None, fx),
             (ReplicaOpPurpose::JoinNotice, Err(_)) => self.on_join_notice_failed(replica, tag),
             (ReplicaOpPurpose::JoinFlush, Err(_)) | (ReplicaOpPurpose::Request(_) | ReplicaOpPurpose::Detached, _) => {}

@@ -7,6 +7,7 @@ use pollux_wire::{frozen_reason_texts::POOL_FULL, id::ReplicaId};
 
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
+    changed_blocks::ChangedBlocksUpdate,
     undo_log::EpochBoundary,
 };
 
@@ -106,6 +107,8 @@ pub enum ReplicaOp {
     /// Note on stable storage that a replica outside the set lacks this data and the active extents
     /// ([`crate::ReplicaDirtyBitmaps::record_missing`]).
     RecordMissing(ReplicaId, VolumeChunkSet),
+    /// Update the changed blocks. The reply does not wait for stable storage: the earlier state is valid, too.
+    TrackChanges(ChangedBlocksUpdate),
     /// Return the digest of a range; holes count as zeros. Ends with [`crate::MirrorInput::Digest`].
     Digest(RangeDigestAlgorithm),
     /// Later requests belong to the next epoch of a guest in lockstep; `None`: lockstep has ended. It does not come

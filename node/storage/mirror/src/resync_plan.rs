@@ -6,6 +6,7 @@ use pollux_wire::id::ReplicaId;
 
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
+    changed_blocks::ChangedBlocks,
     dirty_map::ReplicaDirtyBitmaps,
 };
 
@@ -21,6 +22,36 @@ pub struct ResyncPlan {
     pub active: ExtentSet,
     /// Removed replicas for which members still have bitmaps: send [`crate::MirrorInput::Removed`] for each.
     pub removed: BTreeSet<ReplicaId>,
+    /// For [`crate::Mirror::with_changes`].
+    pub changes: InheritedChanges,
+}
+
+/// The changed blocks with which a mirror starts.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct InheritedChanges {
+    pub(crate) changes: ChangedBlocks,
+    /// Members that lack one of the bitmaps.
+    pub(crate) lacking: BTreeSet<ReplicaId>,
+}
+
+impl InheritedChanges {
+    /// Combines `known` with the bitmaps of the members that lack no data. Another replica's bitmaps describe only its
+    /// own content.
+    pub(crate) fn collect(
+        known: ChangedBlocks,
+        members: &BTreeSet<ReplicaId>,
+        missing: &BTreeMap<ReplicaId, VolumeChunkSet>,
+        reports: &BTreeMap<ReplicaId, ReplicaDirtyMap>,
+    ) -> Self {
+        let is_complete =
+            |id: &ReplicaId| members.contains(id) && missing.get(id).is_some_and(VolumeChunkSet::is_empty);
+        let complete = || reports.iter().filter(|(id, _)| is_complete(id)).map(|(id, report)| (*id, report.changes()));
+        let mut changes = known;
+        complete().for_each(|(_, own)| changes.combine(own));
+        let lacks = |own: &ChangedBlocks| changes.iter().any(|(id, _)| own.since(id).is_none());
+        let lacking = complete().filter(|(_, own)| lacks(own)).map(|(id, _)| id).collect();
+        Self { changes, lacking }
+    }
 }
 
 /// Determines the missing data of each of `replicas`, for a volume of `size` bytes. `members` is the in-sync set, in
@@ -62,7 +93,9 @@ pub fn plan_resync(
         missing
     };
     let removed = of_members().flat_map(|report| report.missing().keys()).filter(|id| !replicas.contains(id)).copied();
-    ResyncPlan { missing: replicas.iter().map(|id| (*id, missing(id))).collect(), removed: removed.collect(), active }
+    let missing = replicas.iter().map(|id| (*id, missing(id))).collect();
+    let changes = InheritedChanges::collect(ChangedBlocks::default(), members, &missing, reports);
+    ResyncPlan { missing, removed: removed.collect(), active, changes }
 }
 
 #[cfg(test)]

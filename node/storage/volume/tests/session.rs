@@ -3,7 +3,8 @@
 use crate::fixture::*;
 use pollux_disk::ReadSegment;
 use pollux_mirror::{
-    EXTENT_BYTES, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag, WriteKind,
+    ChangeId, ChangedBlocksUpdate, EXTENT_BYTES, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
+    ReplicaOpTag, VolumeChunkSet, WriteKind,
 };
 use pollux_volume::{RemoteReplica, RemoteReplicaOpenError, ReplicaClient as _, ReplicaRequest, SessionRefusal};
 use pollux_wire::id::ReplicaId;
@@ -68,6 +69,20 @@ async fn every_operation_works_remotely() {
     request(&mut client, none(ReplicaOp::Joined(ExtentSet::default())), 0..0).await.unwrap();
     let dirty_map = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().dirty_map;
     assert!(dirty_map.active().is_empty() && dirty_map.missing().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_session_gets_the_changed_blocks() {
+    let (a, b) = pair();
+    let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
+    let id = ChangeId { target: 1, point: 2 };
+    let track = ReplicaOp::TrackChanges(ChangedBlocksUpdate::Set(id, VolumeChunkSet::default()));
+    request(&mut client, (track, Vec::new()), 0..0).await.unwrap();
+    request(&mut client, write(&pattern(512, 1), true), MIB..MIB + 512).await.unwrap();
+    request(&mut client, (ReplicaOp::Settled(ExtentSet::covering(&(0..1))), Vec::new()), 0..0).await.unwrap();
+
+    let dirty_map = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 2)).await.unwrap().dirty_map;
+    assert_eq!(dirty_map.changes().since(id), Some(&VolumeChunkSet::covering(&(MIB..MIB + 512))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

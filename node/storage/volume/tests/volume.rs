@@ -1,5 +1,7 @@
 //! A running volume over real replicas: results for the guest, proposals to the log, and resync.
 
+mod change_tracking;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     os::unix::fs::{FileExt as _, MetadataExt as _},

@@ -24,6 +24,13 @@ pub(super) struct SimGuestDiskWorkload {
     last: u64,
 }
 
+impl SimGuestDiskWorkload {
+    pub(super) fn next_id(&mut self) -> GuestIoId {
+        self.last += 1;
+        GuestIoId(self.last)
+    }
+}
+
 /// A request of the guest.
 #[derive(Debug, Clone)]
 pub(super) struct SimInFlightGuestIo {
@@ -65,10 +72,9 @@ impl VolumeSimWorld {
             _ => MirrorGuestIoKind::Read,
         };
         let range = if kind == MirrorGuestIoKind::Flush { 0..0 } else { self.pick_range() };
-        self.guest.last += 1;
+        let id = self.guest.next_id();
         // Zero writes get a unique stamp too.
-        let stamp = self.guest.last;
-        let id = GuestIoId(self.guest.last);
+        let stamp = id.0;
         let issued_at = self.oracle.now();
         if kind.is_write() {
             self.oracle.note_issued(units(&range), stamp);
@@ -145,11 +151,11 @@ impl VolumeSimWorld {
             return self.schedule(50, VolumeSimEvent::Retry { host, request });
         }
         if let Some(mut open) = self.guest.open.remove(&request) {
-            self.guest.last += 1;
+            let id = self.guest.next_id();
             open.parked = false;
             open.issued_at = self.oracle.now();
             (open.host, open.since) = (host, self.now);
-            self.submit(GuestIoId(self.guest.last), open);
+            self.submit(id, open);
         }
     }
 }

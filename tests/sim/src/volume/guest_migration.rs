@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_mirror::{ExtentSet, MirrorHandoverSeal, MirrorInput, VolumeTakeoverError, take_over};
+use pollux_mirror::{ChangedBlocks, ExtentSet, MirrorHandoverSeal, MirrorInput, VolumeTakeoverError, take_over};
 use pollux_wire::id::{Generation, ReplicaId};
 
 use super::{
@@ -75,7 +75,13 @@ impl VolumeSimWorld {
         let mut active = ExtentSet::default();
         self.log.members.iter().for_each(|id| active.union(self.stores[store_index(*id)].marks().active()));
         let (generation, version) = (Generation(self.log.generation), self.log.version);
-        MirrorHandoverSeal { generation, version, members: self.log.members.clone(), active }
+        MirrorHandoverSeal {
+            generation,
+            version,
+            members: self.log.members.clone(),
+            active,
+            changes: ChangedBlocks::default(),
+        }
     }
 
     /// Checks that sealed replicas are the same, but for what was lost since.

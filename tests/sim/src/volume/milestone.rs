@@ -13,6 +13,8 @@ pub enum VolumeSimMilestone {
     RemovedWhileDown,
     /// All hosts lost power at once.
     AllLostPower,
+    /// A backup read only changed blocks after a stop, a crash or a migration.
+    IncrementOnAnotherMirror,
 }
 
 /// The kinds of faults.

@@ -98,6 +98,7 @@ impl VolumeSimWorld {
         prefer: Vec<ReplicaId>,
     ) -> u64 {
         let SimMirrorReplicaSessions { mut sessions, boots, .. } = opened;
+        self.check_changed_blocks();
         self.outcome.hosts += 1;
         self.incarnations += 1;
         let (incarnation, generation) = (self.incarnations, self.log.generation);
@@ -117,7 +118,7 @@ impl VolumeSimWorld {
             copy_bytes: self.copy_bytes,
         };
         self.trace.line(self.now, format_args!("mirror {incarnation} of generation {generation}: {plan:?}"));
-        let mirror = Mirror::new(self.size, limits, set, plan.missing, &plan.active, prefer);
+        let mirror = Mirror::new(self.size, limits, set, plan.missing, &plan.active, prefer).with_changes(plan.changes);
         let lost: Vec<usize> = (0..sessions.len()).filter(|store| sessions[*store].is_none()).collect();
         self.host = Some(SimMirrorHost {
             incarnation,
@@ -186,6 +187,7 @@ impl VolumeSimWorld {
         let bytes = u64::from(self.rng.chance(600));
         self.apply(MirrorInput::Holes { total_bytes: 1, bytes });
         self.scrub();
+        self.start_backup();
         // A fully synced replica no longer counts as lossy.
         let Some(host) = &self.host else { return };
         let status = host.mirror.status();
@@ -221,6 +223,9 @@ impl VolumeSimWorld {
             }
             MirrorEffect::Reply { request, result } => {
                 let data = host.read.remove(&request).unwrap_or_default();
+                if self.backups.is_read(request) {
+                    return self.on_backup_read(request, &result, &data);
+                }
                 self.check_ack(request, &result);
                 self.on_completion(request, &result, &data);
             }
@@ -307,6 +312,7 @@ impl VolumeSimWorld {
             | ReplicaOp::RemoveBitmap(_)
             | ReplicaOp::Joined(_)
             | ReplicaOp::Settled(_)
+            | ReplicaOp::TrackChanges(_)
             | ReplicaOp::Epoch(_)
             | ReplicaOp::RecordMissing(..) => Vec::new(),
         };

@@ -27,6 +27,10 @@ pub enum VolumeNegativeControl {
     DigestInVain,
     /// The mirror holds requests without a timeout.
     HoldForEver,
+    /// A replica lets extents settle without logging their changed blocks.
+    UnloggedChanges,
+    /// A replica does not track the blocks that a resync changes.
+    UntrackedResync,
 }
 
 impl VolumeNegativeControl {
@@ -38,6 +42,11 @@ impl VolumeNegativeControl {
     pub fn first_seed(self) -> u64 {
         let rare = [(Self::AcceptOlder, 1_143), (Self::HoldForEver, 140)];
         rare.into_iter().find(|(control, _)| *control == self).map_or(0, |(_, seed)| seed)
+    }
+
+    /// True if it shows only in backups. The others are sought without them, which is faster.
+    pub(super) fn needs_backups(self) -> bool {
+        matches!(self, Self::UnloggedChanges | Self::UntrackedResync)
     }
 
     /// Its name on the command line.

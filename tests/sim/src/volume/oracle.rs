@@ -91,6 +91,16 @@ impl DiskContentOracle {
         }
     }
 
+    /// The units that were ever written or read.
+    pub(super) fn units(&self) -> impl Iterator<Item = u64> {
+        self.units.keys().copied()
+    }
+
+    /// The values that a read of each of them may return now.
+    pub(super) fn readable(&self) -> BTreeMap<u64, BTreeSet<WriteStamp>> {
+        self.units.iter().map(|(number, unit)| (*number, &unit.legal | &unit.pending)).collect()
+    }
+
     /// Checks the value that it holds in the end.
     pub(super) fn check_end(&self, number: u64, held: WriteStamp) -> Result<(), String> {
         match self.units.get(&number) {

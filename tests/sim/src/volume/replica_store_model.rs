@@ -97,6 +97,9 @@ impl SimReplicaStore {
 
     /// Appends to the log. It is known from now on; on stable storage with [`SimReplicaStore::sync_log`].
     pub(super) fn record(&mut self, record: DirtyMapRecord, control: Option<VolumeNegativeControl>) {
+        if control != Some(VolumeNegativeControl::UnloggedChanges) {
+            self.log.extend(self.marks.changes_before(&record));
+        }
         self.marks.apply(&record);
         if !(matches!(record, DirtyMapRecord::Active(_)) && control == Some(VolumeNegativeControl::NoActivityLog)) {
             self.log.push(record);
@@ -119,9 +122,9 @@ impl SimReplicaStore {
         }
     }
 
-    pub(super) fn settle(&mut self, extents: &ExtentSet) {
+    pub(super) fn settle(&mut self, extents: &ExtentSet, control: Option<VolumeNegativeControl>) {
         let record = self.ahead.settle(extents, &self.marks);
-        self.record(record, None);
+        self.record(record, control);
     }
 
     pub(super) fn join(&mut self, hot: ExtentSet) {
@@ -202,8 +205,7 @@ impl SimReplicaStore {
         self.up = true;
         self.incarnation += 1;
         (self.marks, self.ahead) = (ReplicaDirtyBitmaps::replay(&self.log), ExtentPremarker::default());
-        // Start a new log with one full record.
-        self.log = vec![DirtyMapRecord::Whole(self.marks.clone())];
-        self.synced = 1;
+        self.log = self.marks.snapshot();
+        self.sync_log();
     }
 }

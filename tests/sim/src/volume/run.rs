@@ -64,6 +64,8 @@ pub struct VolumeSimOutcome {
     pub removed: u64,
     /// Pieces that were compared.
     pub compared: u64,
+    /// Backups that were completed.
+    pub backups: u64,
     /// Faults that took hold.
     pub faults: FaultCounts<VolumeSimFaultKind>,
     /// The milestones that were reached.
@@ -86,6 +88,7 @@ impl VolumeSimOutcome {
         self.added += other.added;
         self.removed += other.removed;
         self.compared += other.compared;
+        self.backups += other.backups;
         self.faults.add(&other.faults);
         self.milestones.add(&other.milestones);
     }

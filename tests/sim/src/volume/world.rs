@@ -9,6 +9,7 @@ use pollux_wire::id::ReplicaId;
 
 use super::{
     EXTENTS, REPLICAS, SHORT_BY, Time, UNIT_BYTES, VolumeNegativeControl, VolumeSimOutcome, VolumeSimSettings,
+    backup_model::SimBackups,
     guest_io_model::SimGuestDiskWorkload,
     guest_migration::VolumeSimGuestMigration,
     milestone::{VolumeSimFaultKind, VolumeSimMilestone},
@@ -141,6 +142,7 @@ pub(super) struct VolumeSimWorld {
     pub(super) sessions: u64,
     pub(super) guest: SimGuestDiskWorkload,
     pub(super) oracle: DiskContentOracle,
+    pub(super) backups: SimBackups,
     pub(super) faults_over: bool,
     pub(super) violation: Option<String>,
     pub(super) outcome: VolumeSimOutcome,
@@ -186,6 +188,7 @@ impl VolumeSimWorld {
             sessions: 0,
             guest: SimGuestDiskWorkload::default(),
             oracle: DiskContentOracle::default(),
+            backups: SimBackups::default(),
             faults_over: false,
             violation: None,
             outcome: VolumeSimOutcome::default(),
@@ -301,7 +304,8 @@ impl VolumeSimWorld {
                 it.join(hot.clone());
                 it.lossy = false;
             }
-            ReplicaOp::Settled(extents) => it.settle(extents),
+            ReplicaOp::Settled(extents) => it.settle(extents, control),
+            ReplicaOp::TrackChanges(update) => it.record(DirtyMapRecord::Changes(update.clone()), control),
             // No guest is in lockstep here.
             ReplicaOp::Epoch(_) => {}
         }
@@ -332,7 +336,11 @@ impl VolumeSimWorld {
     fn begin_write(&mut self, io: SimReplicaRequest) {
         let control = self.settings.control;
         let it = &mut self.stores[io.store];
-        it.begin_change(&io.range, control);
+        let untracked =
+            control == Some(VolumeNegativeControl::UntrackedResync) && matches!(io.part, ReplicaOp::Copy { .. });
+        if !untracked {
+            it.begin_change(&io.range, control);
+        }
         let incarnation = it.incarnation;
         let delay = self.delay(io.store);
         self.schedule(delay, VolumeSimEvent::Write { incarnation, io, done: 0 });

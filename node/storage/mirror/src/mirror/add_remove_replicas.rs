@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of runs in a bitmap. A run takes at most ten bytes, and a control message at most one megabyte.
-const BITMAP_RUNS_MAX: usize = 65_536;
+pub(super) const BITMAP_RUNS_MAX: usize = 65_536;
 
 impl Mirror {
     /// Adds an empty replica, or keeps a known one that was about to be removed.

@@ -153,7 +153,7 @@ impl Mirror {
 
     /// True if the change can make its extents active; otherwise begins to settle others.
     fn admit_extents(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
-        if self.has_mark_update(range) {
+        if self.has_mark_update(range) || !self.change_updates.is_empty() {
             return false;
         }
         let cold = self.hot_extents.count_cold(range);
@@ -194,6 +194,7 @@ impl Mirror {
             MirrorGuestIoKind::Read => {}
             MirrorGuestIoKind::Modify { change, durable } => {
                 self.hot_extents.begin(&range);
+                self.changes.record(&range);
                 let mut asked = Vec::new();
                 for (replica, peer) in &mut self.peers {
                     if peer.receives_writes() && !peer.missing.overlaps(&range) {
@@ -540,6 +541,7 @@ impl Mirror {
                         || open.parts.values().any(|state| *state == ReplicaOpState::Done)
                 }),
                 (ReplicaOpPurpose::Digest, Some(Member)) => self.is_digest_late(*tag),
+                (ReplicaOpPurpose::TrackChanges, Some(Member)) => self.has_updated_member(),
                 // There is no other replica to compare with; the guest's next request will show it.
                 (_, Some(Member)) => false,
             };

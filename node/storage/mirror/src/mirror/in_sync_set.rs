@@ -149,6 +149,7 @@ impl Mirror {
                 ReplicaOpPurpose::Checkpoint => drop(self.checkpoints.remove(&tag)),
                 ReplicaOpPurpose::UpdateBitmap => self.on_bitmap_stored(tag, Some(failure), fx),
                 ReplicaOpPurpose::RemoveBitmap => drop(self.bitmap_removals.remove(&tag)),
+                ReplicaOpPurpose::TrackChanges => drop(self.change_updates.remove(&tag)),
                 ReplicaOpPurpose::Digest => self.finish_digest(replica, tag, None, fx),
                 ReplicaOpPurpose::JoinFlush | ReplicaOpPurpose::Detached => {}
             }
@@ -208,6 +209,7 @@ impl Mirror {
                 (Joining(InSyncJoinStep::Proposed), true) => {
                     peer.state = Member;
                     self.send_join_notice(replica, fx);
+                    self.lacking_changes.insert(replica);
                 }
                 (Failing { .. }, false) => peer.state = Out,
                 // Another node took it out of the set.

@@ -94,6 +94,9 @@ impl Mirror {
         }
         let has = |id: &ReplicaId| *id != to && self.peers.get(id).is_some_and(|peer| !peer.missing.overlaps(range));
         let Some(source) = self.healthy_replicas().into_iter().find(has) else { return false };
+        if self.is_healthy(to) {
+            self.record_repair(range, fx);
+        }
         self.ranges.lock(range, false);
         self.last_copy += 1;
         let number = self.last_copy;

@@ -20,6 +20,9 @@ use crate::{
     request::{GuestIoRequest, ReplicaOpError},
 };
 
+/// Maximum number of runs of each changed block bitmap in a seal, which travels during the guest's pause.
+const SEAL_RUNS_MAX: usize = 4_096;
+
 impl Mirror {
     /// True from a successful [`MirrorInput::Seal`] until [`MirrorInput::Unseal`]. Requests wait meanwhile, until that or
     /// [`MirrorInput::Finish`].
@@ -42,7 +45,8 @@ impl Mirror {
         self.finishing = None;
         self.sealed = true;
         let (version, members, active) = (self.version, self.members.clone(), self.hot_extents.extents());
-        fx.push(MirrorEffect::Sealed(MirrorHandoverSeal { generation, version, members, active }));
+        let changes = self.changes.map(|chunks| chunks.coarsen(SEAL_RUNS_MAX));
+        fx.push(MirrorEffect::Sealed(MirrorHandoverSeal { generation, version, members, active, changes }));
     }
 
     /// The reason why two members may differ, or come to differ.
@@ -123,6 +127,7 @@ impl Mirror {
             | MirrorInput::StartResync { .. } => {}
             MirrorInput::Compare { .. } | MirrorInput::CompareBehindCopy { .. } | MirrorInput::Fenced => {}
             MirrorInput::Credit(_) | MirrorInput::Holes { .. } | MirrorInput::Tick | MirrorInput::Release { .. } => {}
+            MirrorInput::TrackChanges(_) | MirrorInput::RetainChanges(_) => {}
             // The guest will not return.
             MirrorInput::Finish => {
                 let fail = |(request, _): (GuestIoRequest, _)| MirrorEffect::Reply {

@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod add_remove_replicas;
+mod change_tracking;
 mod compare;
 mod guarantees;
 mod harness;

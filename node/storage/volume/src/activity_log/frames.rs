@@ -39,8 +39,10 @@ const ALIGN: usize = 8;
 const ZEROS: &[u8] = &[0; 256 * ALIGN];
 /// Minimum size of the file, in bytes: about three thousand records fit before it is rewritten.
 pub(crate) const FILE_BYTES_MIN: usize = 256 << 10;
-/// Maximum size of the file, in bytes: twice the largest dirty map.
-pub(crate) const FILE_BYTES_MAX: u64 = 160 << 20;
+/// Maximum size of the initial content of a file, in bytes.
+const SNAPSHOT_BYTES_MAX: usize = 80 << 20;
+/// Maximum size of the file, in bytes.
+pub(crate) const FILE_BYTES_MAX: u64 = (SNAPSHOT_BYTES_MAX * GROWTH_FACTOR) as u64;
 /// A new file has room for this many times its initial content.
 const GROWTH_FACTOR: usize = 2;
 
@@ -120,12 +122,18 @@ pub(crate) fn new_file(
     let mut bytes = vec![0; FILE_HEADER_BYTES];
     // A file replaces the old one only after all of it is on stable storage.
     append(&ActivityLogRecordBody::Fence(fence), 1, 0, EncodedSizeLimit::Small, &mut bytes)?;
-    let snapshot = ActivityLogRecordBody::Marks(DirtyMapRecord::Whole(dirty_map.clone()));
-    append(&snapshot, 2, 0, EncodedSizeLimit::State, &mut bytes)?;
+    let mut records = 1;
+    for record in dirty_map.snapshot() {
+        records += 1;
+        append(&ActivityLogRecordBody::Marks(record), records, 0, EncodedSizeLimit::State, &mut bytes)?;
+    }
     let end = bytes.len();
+    if end > SNAPSHOT_BYTES_MAX {
+        return Err(WireEncodeError::TooLarge { limit_bytes: SNAPSHOT_BYTES_MAX });
+    }
     bytes.resize((end * GROWTH_FACTOR).next_multiple_of(4096).max(FILE_BYTES_MIN), 0);
     write_file_header(&mut bytes);
-    Ok(NewActivityLogFile { bytes, end, records: 2 })
+    Ok(NewActivityLogFile { bytes, end, records })
 }
 
 fn write_file_header(file: &mut [u8]) {

@@ -15,7 +15,9 @@
 
 use std::ops::Range;
 
-use pollux_mirror::{DirtyMapRecord, EXTENT_BYTES, ExtentPremarker, ExtentSet, ReplicaDirtyBitmaps, VolumeChunkSet};
+use pollux_mirror::{
+    ChangedBlocksUpdate, DirtyMapRecord, EXTENT_BYTES, ExtentPremarker, ExtentSet, ReplicaDirtyBitmaps, VolumeChunkSet,
+};
 use pollux_wire::{codec::WireEncodeError, id::Generation, limits::EncodedSizeLimit};
 
 use super::{
@@ -25,7 +27,7 @@ use super::{
 
 /// A larger record is not appended; the log is rewritten instead.
 const RECORD_LIMIT: EncodedSizeLimit = EncodedSizeLimit::Control;
-/// A larger dirty map is coarsened when the log is rewritten: missing data is then recorded per extent.
+/// A larger dirty map is coarsened when the log is rewritten: missing and changed data is then recorded per extent.
 const FINE_BYTES_MAX: usize = 4 << 20;
 /// While this many records are to be written, further ones have to wait.
 const LAZY_RECORDS_MAX: usize = 4096;
@@ -147,8 +149,7 @@ impl ActivityLog {
             self.record(DirtyMapRecord::Active(ahead));
         }
         if self.durable_extents.contains_range(range) {
-            // Without missing data it would not change anything else.
-            if !self.dirty_map.missing().is_empty() {
+            if self.dirty_map.records_writes() {
                 self.dirty_map.begin_write(range);
             }
             return true;
@@ -218,6 +219,8 @@ impl ActivityLog {
     }
 
     fn record(&mut self, record: DirtyMapRecord) {
+        let changes = self.dirty_map.changes_before(&record);
+        self.next.records.extend(changes.map(ActivityLogRecordBody::Marks));
         self.dirty_map.apply(&record);
         match &record {
             DirtyMapRecord::Settled(extents, _) => {
@@ -234,6 +237,8 @@ impl ActivityLog {
             | DirtyMapRecord::Missing(..)
             | DirtyMapRecord::Regained(..)
             | DirtyMapRecord::Returned(_) => {}
+            // Nobody waits for it, but an idle volume should keep it through a power cut.
+            DirtyMapRecord::Changes(_) => self.next.sync = true,
         }
         self.next.records.push(ActivityLogRecordBody::Marks(record));
     }
@@ -297,12 +302,14 @@ impl ActivityLog {
         frames::new_file(self.fence, &self.dirty_map)
     }
 
-    /// Records more missing data than there is, which only costs copying.
+    /// Records more missing and changed data than there is, which only costs copying.
     fn coarsen(&mut self, coarser: impl Fn(&VolumeChunkSet) -> VolumeChunkSet) {
         let missing: Vec<_> = self.dirty_map.missing().iter().map(|(id, chunks)| (*id, coarser(chunks))).collect();
         for (id, chunks) in missing {
             self.dirty_map.apply(&DirtyMapRecord::Missing(id, chunks));
         }
+        let changes = ChangedBlocksUpdate::Add(self.dirty_map.changes().map(coarser));
+        self.dirty_map.apply(&DirtyMapRecord::Changes(changes));
     }
 
     /// The job has ended. Returns the requests that waited for it: they may continue, or, after `Full` and `Failed`,

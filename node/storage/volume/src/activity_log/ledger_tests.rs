@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_mirror::DIRTY_CHUNK_BYTES;
+use pollux_mirror::{ChangeId, DIRTY_CHUNK_BYTES};
 use pollux_wire::id::ReplicaId;
 use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 
@@ -27,6 +27,8 @@ enum ActivityLogTestAction {
     Settle { extent: u64 },
     /// This replica joins the set while one extent is hot.
     Join { extent: u64 },
+    /// A backup starts to track changes.
+    Track,
     /// Begins the next job for the file, or ends the current one.
     Work(ActivityLogJobStatus),
     /// The power fails: each sector that was not stable keeps its old or its new content. Then the daemon starts.
@@ -44,6 +46,7 @@ fn any_actions() -> impl Strategy<Value = Vec<ActivityLogTestAction>> {
         1 => (2..4_u64).prop_map(ActivityLogTestAction::Return),
         3 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Settle { extent }),
         1 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Join { extent }),
+        1 => Just(ActivityLogTestAction::Track),
         12 => prop_oneof![9 => Just(ActivityLogJobStatus::Done), 1 => Just(ActivityLogJobStatus::Full)].prop_map(ActivityLogTestAction::Work),
         1 => any::<u64>().prop_map(ActivityLogTestAction::Crash),
         1 => Just(ActivityLogTestAction::Restart),
@@ -62,6 +65,8 @@ struct ActivityLogHarness {
     /// Extents written since they last settled, and the chunks that each missing replica lacks.
     written: ExtentSet,
     missing: BTreeMap<ReplicaId, VolumeChunkSet>,
+    /// The chunks written since each backup.
+    changed: BTreeMap<ChangeId, VolumeChunkSet>,
 }
 
 impl ActivityLogHarness {
@@ -76,6 +81,7 @@ impl ActivityLogHarness {
             last: 0,
             written: ExtentSet::default(),
             missing: BTreeMap::new(),
+            changed: BTreeMap::new(),
         }
     }
 
@@ -122,6 +128,11 @@ impl ActivityLogHarness {
                     self.missing.clear();
                 }
             }
+            ActivityLogTestAction::Track => {
+                let id = ChangeId { target: 1, point: waiter as u64 };
+                assert!(self.log.append_lazy(track(id, VolumeChunkSet::default()), waiter));
+                self.changed.insert(id, VolumeChunkSet::default());
+            }
             ActivityLogTestAction::Work(end) => self.work(*end),
             ActivityLogTestAction::Crash(choices) => {
                 self.crash(*choices);
@@ -142,7 +153,7 @@ impl ActivityLogHarness {
         let range = chunk_range(chunk);
         if self.log.begin_write(&range, waiter) {
             self.written.union(&ExtentSet::covering(&range));
-            self.missing.values_mut().for_each(|lacks| lacks.insert(&range));
+            self.missing.values_mut().chain(self.changed.values_mut()).for_each(|chunks| chunks.insert(&range));
         } else {
             self.waiting.insert(waiter, ActivityLogTestAction::Write { chunk });
         }
@@ -230,11 +241,18 @@ impl ActivityLogHarness {
         Ok(())
     }
 
-    /// Checks that every write that began is marked active, and that the gaps of each missed replica are known.
+    /// Checks that every write that began is marked active, and that the gaps of each missed replica and backup are known.
     fn check(&self, dirty_map: &ReplicaDirtyBitmaps) -> Result<(), String> {
         let unknown = self.written.without(dirty_map.active());
         if !unknown.is_empty() {
             return Err(format!("{unknown:?} may differ, and is not active"));
+        }
+        for (id, recorded) in dirty_map.changes().iter() {
+            let mut all = recorded.clone();
+            all.union(&self.changed[&id]);
+            if all != *recorded {
+                return Err(format!("{all:?} has changed since {id:?}, but only {recorded:?} is recorded"));
+            }
         }
         let active = VolumeChunkSet::from(dirty_map.active());
         for (replica, lacks) in &self.missing {
@@ -254,6 +272,10 @@ impl ActivityLogHarness {
 
 fn chunk_range(chunk: u64) -> Range<u64> {
     chunk * DIRTY_CHUNK_BYTES..(chunk + 1) * DIRTY_CHUNK_BYTES
+}
+
+fn track(id: ChangeId, changed: VolumeChunkSet) -> DirtyMapRecord {
+    DirtyMapRecord::Changes(ChangedBlocksUpdate::Set(id, changed))
 }
 
 fn open_log(file: &[u8], fault: Option<InjectedActivityLogDefect>) -> ActivityLog {
@@ -365,7 +387,9 @@ fn large_dirty_map_is_coarsened() {
         lacks.insert(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
     }
     let replica = ReplicaId(2);
+    let id = ChangeId { target: 1, point: 1 };
     log.append_sync(DirtyMapRecord::Missing(replica, lacks.clone()), 1);
+    assert!(log.append_lazy(track(id, lacks), 2));
     let Ok(Some(ActivityLogJob::Rewrite { bytes })) = log.next_job() else { panic!("it does not fit a record") };
     assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [1]);
     let replayed = frames::replay(&bytes).unwrap();
@@ -373,4 +397,5 @@ fn large_dirty_map_is_coarsened() {
     let recorded = &replayed.dirty_map.missing()[&replica];
     assert_eq!(recorded.bytes(), 530_000 * EXTENT_BYTES);
     assert_eq!(recorded, &log.dirty_map().missing()[&replica]);
+    assert_eq!(replayed.dirty_map.changes().since(id), Some(recorded));
 }

@@ -184,6 +184,7 @@ impl LocalReplicaIoHandler {
                 self.append_lazy(DirtyMapRecord::Regained(*replica, request.range), tag, done);
             }
             ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::Returned(*replica), tag, done),
+            ReplicaOp::TrackChanges(update) => self.append_lazy(DirtyMapRecord::Changes(update.clone()), tag, done),
             ReplicaOp::Joined(hot) => {
                 let record = self.activity.on_join(hot.clone());
                 self.append_lazy(record, tag, done);
@@ -284,6 +285,7 @@ impl LocalReplicaIoHandler {
             | ReplicaOp::Joined(_)
             | ReplicaOp::Settled(_)
             | ReplicaOp::RecordMissing(..)
+            | ReplicaOp::TrackChanges(_)
             | ReplicaOp::Epoch(_)
             | ReplicaOp::Digest(_) => unreachable!("not a write"),
         }
@@ -505,6 +507,7 @@ fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaOpError> {
         | ReplicaOp::Joined(_)
         | ReplicaOp::Settled(_)
         | ReplicaOp::RecordMissing(..)
+        | ReplicaOp::TrackChanges(_)
         | ReplicaOp::Epoch(_)
         | ReplicaOp::Digest(_) => 0,
     };

@@ -23,8 +23,8 @@ use std::{collections::VecDeque, ops::Range};
 use bytes::{Bytes, BytesMut};
 use pollux_disk::{BufferPool, IoBuffer, ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX};
 use pollux_mirror::{
-    DiskRangeDigest, EpochBoundary, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError, ReplicaOpTag,
-    VolumeChunkSet, WriteKind,
+    ChangedBlocksUpdate, DiskRangeDigest, EpochBoundary, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
+    ReplicaOpTag, VolumeChunkSet, WriteKind,
 };
 use pollux_wire::{cbor_record, id::ReplicaId, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,7 @@ enum ReplicaMetadataUpdate {
     Settled(ExtentSet),
     Lacks(ReplicaId, VolumeChunkSet),
     Epoch(Option<EpochBoundary>),
+    Changes(ChangedBlocksUpdate),
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -169,6 +170,7 @@ impl ReplicaFrameHeader for ReplicaRequestHeader {
                     ReplicaMetadataUpdate::Settled(extents) => ReplicaOp::Settled(extents),
                     ReplicaMetadataUpdate::Lacks(replica, missing) => ReplicaOp::RecordMissing(replica, missing),
                     ReplicaMetadataUpdate::Epoch(epoch) => ReplicaOp::Epoch(epoch),
+                    ReplicaMetadataUpdate::Changes(update) => ReplicaOp::TrackChanges(update),
                 }
             }
             _ => return Err(MalformedReplicaFrame("an unknown request type")),
@@ -299,6 +301,7 @@ impl ReplicaFrameEncoder {
             ReplicaOp::Settled(extents) => metadata(ReplicaMetadataUpdate::Settled(extents)),
             ReplicaOp::RecordMissing(replica, missing) => metadata(ReplicaMetadataUpdate::Lacks(replica, missing)),
             ReplicaOp::Epoch(epoch) => metadata(ReplicaMetadataUpdate::Epoch(epoch)),
+            ReplicaOp::TrackChanges(changes) => metadata(ReplicaMetadataUpdate::Changes(changes)),
         };
         let body = update.map(|update| cbor_record::encode(&update, METADATA_LIMIT)).transpose();
         let body = body.map_err(|error| ReplicaOpError::Io(error.to_string()))?.unwrap_or_default();

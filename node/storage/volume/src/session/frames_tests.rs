@@ -1,4 +1,4 @@
-use pollux_mirror::DIRTY_CHUNK_BYTES;
+use pollux_mirror::{ChangeId, DIRTY_CHUNK_BYTES};
 use proptest::prelude::*;
 
 use super::*;
@@ -30,6 +30,9 @@ fn any_op() -> impl Strategy<Value = ReplicaOp> {
         any::<u64>().prop_map(|id| ReplicaOp::RemoveBitmap(ReplicaId(id))),
         extents.clone().prop_map(ReplicaOp::Joined),
         extents.prop_map(ReplicaOp::Settled),
+        (any::<(u64, u64)>(), chunks.clone()).prop_map(|((target, point), chunks)| {
+            ReplicaOp::TrackChanges(ChangedBlocksUpdate::Set(ChangeId { target, point }, chunks))
+        }),
         (any::<u64>(), chunks).prop_map(|(id, chunks)| ReplicaOp::RecordMissing(ReplicaId(id), chunks)),
         prop::option::of(any::<(u64, u64, u64)>())
             .prop_map(|epoch| ReplicaOp::Epoch(epoch.map(|(pair, ended, safe)| EpochBoundary { pair, ended, safe }))),

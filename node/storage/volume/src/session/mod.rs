@@ -19,7 +19,7 @@ mod serve;
 
 use std::time::Duration;
 
-use pollux_mirror::ReplicaDirtyBitmaps;
+use pollux_mirror::{ChangedBlocks, ReplicaDirtyBitmaps};
 use pollux_wire::id::{Generation, Incarnation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +64,8 @@ enum ReplicaOpenResponse {
         /// The replica's node computes digests by BLAKE3, too.
         #[serde(default)]
         blake3: bool,
+        #[serde(default)]
+        changes: ChangedBlocks,
     },
     Refused(SessionRefusal),
 }

@@ -145,7 +145,7 @@ impl RemoteReplica {
         let response = cbor_record::decode::<ReplicaOpenResponse>(&response, EncodedSizeLimit::State);
         match response.map_err(|source| RemoteReplicaOpenError::Malformed { replica, node, source })? {
             ReplicaOpenResponse::Refused(refusal) => Err(RemoteReplicaOpenError::Refused { node, refusal }),
-            ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3 } => {
+            ReplicaOpenResponse::Opened { report, boot: boot_id, written, blake3, changes } => {
                 let client = Self {
                     node,
                     replica,
@@ -160,7 +160,7 @@ impl RemoteReplica {
                     closed: false,
                     blake3,
                 };
-                Ok(OpenedReplicaSession { client, dirty_map, boot_id, written })
+                Ok(OpenedReplicaSession { client, dirty_map: report.with_changes(changes), boot_id, written })
             }
         }
     }
@@ -206,7 +206,7 @@ impl ReplicaClient for RemoteReplica {
         let bytes = match request.op {
             ReplicaOp::Read => range.end.saturating_sub(range.start),
             ReplicaOp::Digest(_) => DIGEST_BYTES as u64,
-            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } | ReplicaOp::Flush => 0,
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } | ReplicaOp::Flush | ReplicaOp::TrackChanges(_) => 0,
             ReplicaOp::RecordLeave(_) | ReplicaOp::Resynced(_) | ReplicaOp::RemoveBitmap(_) => 0,
             ReplicaOp::Joined(_) | ReplicaOp::Settled(_) | ReplicaOp::RecordMissing(..) | ReplicaOp::Epoch(_) => 0,
         };

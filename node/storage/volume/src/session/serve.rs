@@ -26,6 +26,9 @@ use crate::{
     session_refusal::SessionRefusal,
 };
 
+/// Maximum number of runs of each changed block bitmap in the first response. A run takes at most eleven bytes.
+const CHANGE_RUNS_MAX: usize = 1 << 18;
+
 /// The reason why a session has ended.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaSessionEndReason {
@@ -70,7 +73,9 @@ pub async fn serve(
     });
     match opened {
         Ok(OpenedReplicaSession { client, dirty_map, boot_id, written }) => {
-            let response = ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true };
+            let changes = dirty_map.changes().map(|chunks| chunks.coarsen(CHANGE_RUNS_MAX));
+            let response =
+                ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true, changes };
             if let Err(error) = send_response(&mut send, &response).await {
                 return ReplicaSessionEndReason::Stream(error);
             }

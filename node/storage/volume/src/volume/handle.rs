@@ -10,7 +10,8 @@ use std::{
 use futures::StreamExt as _;
 use pollux_disk::BlockBackend as _;
 use pollux_mirror::{
-    EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
+    ChangeId, EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput,
+    MirrorStopReason, VolumeChunkSet,
 };
 use pollux_wire::id::{Generation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -78,6 +79,8 @@ pub(super) enum VolumeControlRequest {
     Finish { done: oneshot::Sender<bool> },
     /// A lockstep epoch, or lockstep itself, has ended; the secondary may resume from any of `replicas`.
     Epoch { replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>, done: oneshot::Sender<Vec<ReplicaId>> },
+    /// Track changes from now on, and return those since `base`.
+    TrackChanges { id: ChangeId, base: Option<ChangeId>, changed: oneshot::Sender<Option<VolumeChunkSet>> },
     /// Compare the replicas.
     Compare { range: Range<u64>, input: Box<MirrorInput>, found: watch::Sender<ReplicaComparison> },
 }
@@ -232,6 +235,10 @@ impl Volume {
                 }
             }
             VolumeControlRequest::Compare { range, input, found } => self.compare(range, *input, found),
+            VolumeControlRequest::TrackChanges { id, base, changed } => {
+                // If the caller has stopped waiting, the target's next backup drops the bitmap.
+                let _ = changed.send(self.track_changes(id, base));
+            }
             VolumeControlRequest::TakeBack { done } => self.take_back(done),
             // After a handover nothing is in flight. A volume that had already stopped may lack acknowledged writes.
             VolumeControlRequest::Relinquish if self.peers.suspended || self.stopped.is_some() => {}

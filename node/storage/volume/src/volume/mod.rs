@@ -11,6 +11,7 @@
 //!      owner (VolumeHandle) <------------'    <- the set ------------------'
 //! ```
 
+mod change_tracking;
 mod compare;
 mod handle;
 mod replica_connections;
@@ -159,6 +160,7 @@ impl Volume {
                     | ReplicaOp::RemoveBitmap(_)
                     | ReplicaOp::RecordMissing(..)
                     | ReplicaOp::Digest(_)
+                    | ReplicaOp::TrackChanges(_)
                     | ReplicaOp::Epoch(_)
                     | ReplicaOp::Joined(_)
                     | ReplicaOp::Settled(_) => Vec::new(),

@@ -176,7 +176,8 @@ impl Volume {
         let resync = initial_resync_plan(&plan, &replicas, (version, &members), authority, &connected)
             .map_err(|source| VolumeStartError::Takeover { volume: plan.name.clone(), source })?;
         let (committed, missing) = ((version, members.clone()), resync.missing.clone());
-        let mirror = Mirror::new(plan.size, plan.limits, committed, missing, &resync.active, plan.prefer);
+        let mirror = Mirror::new(plan.size, plan.limits, committed, missing, &resync.active, plan.prefer)
+            .with_changes(resync.changes);
         let (send, control) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (status, status_rx) = watch::channel(VolumeStatus::default());
         let mut volume = Self {

@@ -1,0 +1,87 @@
+//! The mirror's part in changed block tracking (safety rule 31).
+//!
+//! It keeps the bitmaps in memory, starts new ones on the members, and hands them to a replica that joins. No guest
+//! write begins while a bitmap is on its way: it might arrive first, and be missing from the bitmap that replaces the old one.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+use core::ops::Range;
+
+use pollux_wire::id::ReplicaId;
+
+use super::{Mirror, ReplicaOpPurpose, add_remove_replicas::BITMAP_RUNS_MAX};
+use crate::{
+    bitmap::VolumeChunkSet,
+    changed_blocks::{ChangeId, ChangedBlocks, ChangedBlocksUpdate},
+    inputs_and_effects::MirrorEffect,
+    request::ReplicaOp,
+    resync_plan::InheritedChanges,
+};
+
+impl Mirror {
+    /// Continues the change tracking of earlier mirrors. Call it before the first event.
+    #[must_use]
+    pub fn with_changes(mut self, InheritedChanges { changes, lacking }: InheritedChanges) -> Self {
+        assert!(!self.begun, "writes would be missing from the bitmaps");
+        (self.changes, self.lacking_changes) = (changes, lacking);
+        self
+    }
+
+    /// The chunks that may have changed since each tracked moment. They may reach beyond the end of the volume.
+    #[must_use]
+    pub fn changes(&self) -> &ChangedBlocks {
+        &self.changes
+    }
+
+    pub(super) fn track_changes(&mut self, id: ChangeId, fx: &mut Vec<MirrorEffect>) {
+        // A read returns what earlier writes leave behind, but a member that fails first never gets them.
+        let mut unsettled = VolumeChunkSet::default();
+        let waiting = self.waiting.iter().map(|(request, _)| request);
+        let requests = self.in_flight.values().map(|open| &open.request).chain(waiting);
+        requests.filter(|request| request.kind.is_write()).for_each(|request| unsettled.insert(&request.range));
+        self.peers.values().filter(|peer| peer.is_member_or_joining()).for_each(|peer| unsettled.union(&peer.missing));
+        self.update_changes(&ChangedBlocksUpdate::Set(id, unsettled.coarsen(BITMAP_RUNS_MAX)), fx);
+    }
+
+    pub(super) fn retain_changes(&mut self, ids: BTreeSet<ChangeId>, fx: &mut Vec<MirrorEffect>) {
+        self.update_changes(&ChangedBlocksUpdate::Retain(ids), fx);
+    }
+
+    /// A backup may have read the data that a repair replaces, so it counts as changed on the other members too.
+    pub(super) fn record_repair(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) {
+        if !self.changes.is_empty() {
+            self.update_changes(&ChangedBlocksUpdate::Add(self.changes.map(|_| VolumeChunkSet::covering(range))), fx);
+        }
+    }
+
+    /// True if some member has answered all of its updates.
+    pub(super) fn has_updated_member(&self) -> bool {
+        let asked = self.change_updates.iter().filter_map(|tag| self.pending.get(tag));
+        self.healthy_replicas().iter().any(|member| asked.clone().all(|asked| asked.replica != *member))
+    }
+
+    fn update_changes(&mut self, update: &ChangedBlocksUpdate, fx: &mut Vec<MirrorEffect>) {
+        self.changes.apply(update);
+        for member in self.healthy_replicas() {
+            self.send_update(member, update.clone(), fx);
+        }
+    }
+
+    /// Sends all bitmaps to the members that lack some.
+    pub(super) fn send_changes(&mut self, fx: &mut Vec<MirrorEffect>) {
+        while let Some(replica) = self.lacking_changes.pop_first() {
+            // Without bitmaps nothing is sent: the replica's node may be too old to understand it.
+            if self.is_healthy(replica) && !self.changes.is_empty() {
+                let bitmaps = self.changes.map(|chunks| chunks.coarsen(BITMAP_RUNS_MAX));
+                self.send_update(replica, ChangedBlocksUpdate::Retain(bitmaps.iter().map(|(id, _)| id).collect()), fx);
+                for (id, chunks) in bitmaps.iter() {
+                    self.send_update(replica, ChangedBlocksUpdate::Set(id, chunks.clone()), fx);
+                }
+            }
+        }
+    }
+
+    fn send_update(&mut self, replica: ReplicaId, update: ChangedBlocksUpdate, fx: &mut Vec<MirrorEffect>) {
+        let tag = self.submit(replica, ReplicaOpPurpose::TrackChanges, ReplicaOp::TrackChanges(update), 0..0, fx);
+        self.change_updates.insert(tag);
+    }
+}
