@@ -276,8 +276,7 @@ mod tests {
                 "| protocol | cut | 0 | 0 | 0 | 0 |",
                 "| protocol | rare-moment | 4 times |",
                 "| beef | 4 | 2026-12-24 | 40 | 0 |",
-                "min of simulations on 2 cores and 24 GiB; ",
-                "min of labs on 2 cores and 24 GiB, without KVM",
+                "4 min of simulations on 2 cores and 24 GiB; 2 min of labs on 2 cores and 24 GiB, without KVM",
             ],
         );
     }
