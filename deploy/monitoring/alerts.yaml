@@ -109,6 +109,19 @@ groups:
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.instance }} cannot be used"
           todo: "pollux pool list shows why; perhaps it is not mounted"
+      - alert: PolluxBackupFailed
+        expr: max by (backup_job) (pollux_backup_job_failed_tasks) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} backups or restore tests of job {{ $labels.backup_job }} have failed"
+          todo: "pollux backup tasks"
+      - alert: PolluxBackupOverdue
+        expr: max by (backup_job) (pollux_backup_job_overdue_tasks) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} backups of job {{ $labels.backup_job }} are overdue"
+          todo: "pollux backup tasks"
       - alert: PolluxStaleFramesStopped
         expr: increase(pollux_gate_frames_total{outcome="refused_stale"}[5m]) > 0
         labels: { severity: warning }

@@ -98,6 +98,8 @@ impl Consensus {
             | Command::Chaos(_)
             | Command::Access(_)
             | Command::Notify(_)
+            | Command::Backup(_)
+            | Command::RecycleBin(_)
             | Command::ChangeSettings { .. }
             | Command::SetRack { .. }
             | Command::SetLink { .. }

@@ -6,6 +6,8 @@
 
 mod access;
 mod affinity;
+mod backup_settings;
+mod backup_tasks;
 mod balancing;
 pub mod changes;
 mod chaos;
@@ -34,7 +36,9 @@ mod pools;
 pub(crate) mod quorum_recovery;
 mod rebuilds;
 mod reconfigure;
+mod recycle_bin;
 mod replicas;
+mod restores;
 mod settings;
 mod storage_migrations;
 mod takeover_disk_rewinds;
@@ -59,6 +63,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     access::AccessControl,
+    backup::Backups,
     chaos::ChaosState,
     collections::{IndexedTable, Queue, Table},
     command::{AppliedEntry, ApplyOutcome, Command, Proposal, Refusal, VmCommand, VolumeCommand},
@@ -73,6 +78,7 @@ use crate::{
     notifications::Notifications,
     operation::{Operation, OperationKind, OperationResult},
     outage_event_dedup::OutageEventDedup,
+    recycle_bin::RecycleBin,
     settings::ClusterSettings,
     text_sanitizing::{clip, sanitize},
     vm::{Vm, VmOwnershipPhase},
@@ -147,6 +153,12 @@ pub struct ClusterState {
     /// Imports and exports under way.
     #[serde(default, skip_serializing_if = "Table::is_empty")]
     pub jobs: Table<OpId, NodeJob>,
+    /// Backup repositories, jobs and tasks.
+    #[serde(default, skip_serializing_if = "Backups::is_unused")]
+    pub backups: Backups,
+    /// Deleted VMs and volumes that can still be undeleted.
+    #[serde(default, skip_serializing_if = "RecycleBin::is_empty")]
+    pub recycle_bin: RecycleBin,
     #[serde(skip)]
     #[doc(hidden)]
     pub last_follow_ups: follow_ups::LastFollowUps,
@@ -202,6 +214,7 @@ pub struct ApplySafetyChecks {
     scoped_rollback: bool,
     one_fault: bool,
     await_rebuild: bool,
+    one_run_per_due_time: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
     pub(crate) pools_level: u32,
 }
@@ -218,6 +231,7 @@ impl Default for ApplySafetyChecks {
             scoped_rollback: true,
             one_fault: true,
             await_rebuild: true,
+            one_run_per_due_time: true,
             pools_level: 0,
         }
     }
@@ -277,6 +291,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_rebuild_wait() -> Self {
         Self { await_rebuild: false, ..Self::default() }
+    }
+
+    /// Each leader that finds a backup job due begins a run.
+    #[must_use]
+    pub fn without_due_time_check() -> Self {
+        Self { one_run_per_due_time: false, ..Self::default() }
     }
 
     /// A failed migration also removes the new replicas of other operations.
@@ -416,6 +436,8 @@ impl LogEntryApplier<'_> {
             Command::Chaos(command) => self.apply_chaos_command(command),
             Command::Access(command) => self.apply_access_command(command),
             Command::Notify(command) => self.apply_notify_command(command),
+            Command::Backup(command) => self.apply_backup_command(command),
+            Command::RecycleBin(command) => self.apply_recycle_bin_command(command),
             Command::Found { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
@@ -492,7 +514,9 @@ impl LogEntryApplier<'_> {
 
     fn apply_volume_command(&mut self, command: &VolumeCommand) -> ApplyResult {
         match command {
-            VolumeCommand::DeleteVolume { volume, expect } => self.delete_volume(*volume, *expect),
+            VolumeCommand::DeleteVolume { volume, expect } => {
+                self.delete_volume(*volume, *expect).inspect(|_| self.purge_vms_with(&[*volume].into()))
+            }
             VolumeCommand::GrowVolume { volume, size } => self.grow_volume(*volume, *size),
             VolumeCommand::SetSerial { volume, serial } => self.set_serial(*volume, serial),
             VolumeCommand::RenameVolume { volume, name } => self.rename_volume(*volume, name),

@@ -1,9 +1,11 @@
 //! Proposals to the log, and their outcomes.
 
 mod access;
+mod backup;
 mod chaos;
 mod flat_serde;
 mod notify;
+mod recycle_bin;
 mod vm;
 mod volume;
 
@@ -14,8 +16,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     access::AccessCommand,
+    backup::BackupCommand,
     chaos::ChaosCommand,
     notify::NotifyCommand,
+    recycle_bin::RecycleBinCommand,
     vm::VmCommand,
     volume::{ReplicaDigestComparison, VolumeCommand},
 };
@@ -23,6 +27,7 @@ pub use crate::refusal::{JoinTokenRefusal, Refusal};
 
 use crate::{
     UnixMs,
+    backup::BackupTaskId,
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     node::{DrainSpec, HostCapabilities, NodeLink},
@@ -71,6 +76,12 @@ pub enum Command {
     /// Notifications.
     #[serde(skip)]
     Notify(NotifyCommand),
+    /// Backups and restores.
+    #[serde(skip)]
+    Backup(BackupCommand),
+    /// Deleted VMs and volumes.
+    #[serde(skip)]
+    RecycleBin(RecycleBinCommand),
     /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
     Found {
         /// The cluster's identity.
@@ -310,6 +321,8 @@ pub enum ApplyOutcome {
     ReplicaAdded(ReplicaId),
     /// An entry about the in-sync set: the resulting version.
     Set(u64),
+    /// `QueueBackupTask`: its id.
+    TaskQueued(BackupTaskId),
 }
 
 impl Command {
@@ -323,6 +336,11 @@ impl Command {
     /// volume's writer.
     #[must_use]
     pub fn expected_volume_generation(&self) -> Option<(VolumeId, Generation)> {
+        if let Self::RecycleBin(RecycleBinCommand::RecycleVolume { volume, expect: generation })
+        | Self::Backup(BackupCommand::RecordRestored { volume, generation, .. }) = self
+        {
+            return Some((*volume, *generation));
+        }
         if let Self::Volume(command) = self { command.expected_generation() } else { None }
     }
 
@@ -335,6 +353,8 @@ impl Command {
             (Self::Chaos(one), Self::Chaos(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Access(one), Self::Access(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Notify(one), Self::Notify(two)) => mem::discriminant(one) == mem::discriminant(two),
+            (Self::Backup(one), Self::Backup(two)) => mem::discriminant(one) == mem::discriminant(two),
+            (Self::RecycleBin(one), Self::RecycleBin(two)) => mem::discriminant(one) == mem::discriminant(two),
             (one, two) => mem::discriminant(one) == mem::discriminant(two),
         }
     }
@@ -401,6 +421,18 @@ impl From<AccessCommand> for Command {
 impl From<NotifyCommand> for Command {
     fn from(command: NotifyCommand) -> Self {
         Self::Notify(command)
+    }
+}
+
+impl From<BackupCommand> for Command {
+    fn from(command: BackupCommand) -> Self {
+        Self::Backup(command)
+    }
+}
+
+impl From<RecycleBinCommand> for Command {
+    fn from(command: RecycleBinCommand) -> Self {
+        Self::RecycleBin(command)
     }
 }
 

@@ -100,6 +100,8 @@ pub const LOCKSTEP_TPM_SINCE: u32 = 7;
 pub const LARGE_GUESTS_SINCE: u32 = 7;
 /// Daemons report the status of many VMs or volumes in one RPC.
 pub const STATUS_BATCHES_SINCE: u32 = 7;
+/// The level from which there are backups, and deleted VMs and volumes can be undeleted.
+pub const BACKUPS_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -112,6 +114,9 @@ impl Command {
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
+            Self::Backup(_)
+            | Self::RecycleBin(_)
+            | Self::Volume(VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. }) => BACKUPS_SINCE,
             Self::Notify(_)
             | Self::ChangeSettings { .. }
             | Self::SetRack { .. }

@@ -4,6 +4,7 @@
 //! both checks after every entry: [`ClusterState::check`] examines one state, [`check`] the effect of one proposal. A
 //! violation is a bug in Pollux, whatever the input was.
 
+mod backups;
 mod chaos_transitions;
 mod snapshot_transitions;
 mod state_checks;

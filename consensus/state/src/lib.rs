@@ -32,6 +32,7 @@ extern crate std;
 
 pub mod access;
 pub mod apply;
+pub mod backup;
 pub mod chaos;
 pub mod collections;
 pub mod command;
@@ -53,6 +54,7 @@ pub mod operation;
 pub mod outage_event_dedup;
 pub mod placement;
 pub mod rebuild;
+pub mod recycle_bin;
 mod refusal;
 pub mod settings;
 pub mod smbios_uuid;
@@ -64,6 +66,7 @@ pub mod vm;
 pub mod vm_generation_id;
 pub mod vm_limits;
 pub mod volume;
+pub mod volume_restore;
 
 #[cfg(test)]
 mod tests;
@@ -73,8 +76,8 @@ pub use apply::{
     changes, quorum_recovery::QuorumRecovery,
 };
 pub use command::{
-    AccessCommand, AppliedEntry, ApplyOutcome, ChaosCommand, Command, JoinTokenRefusal, NotifyCommand, Proposal,
-    Refusal, VmCommand, VolumeCommand,
+    AccessCommand, AppliedEntry, ApplyOutcome, BackupCommand, ChaosCommand, Command, JoinTokenRefusal, NotifyCommand,
+    Proposal, RecycleBinCommand, Refusal, VmCommand, VolumeCommand,
 };
 pub use pollux_wire::{frozen_reason_texts, id};
 

@@ -187,6 +187,36 @@ pub const JOB_REQUEST_MAX: usize = 16 << 10;
 /// Daemons that may start one. It may be the cause of their crashes.
 pub const JOB_ATTEMPTS_MAX: u32 = 3;
 
+/// Backup repositories.
+pub const REPOSITORIES_MAX: usize = 16;
+/// Time after which a repository's unresponsive storage counts as failed, in milliseconds.
+pub const REPOSITORY_TIMEOUT_MS: core::ops::RangeInclusive<u64> = 2_000..=3_600_000;
+/// Period of an S3 object lock, in milliseconds. Nobody can shorten it afterwards, so a typing error must not lock a
+/// bucket for centuries.
+pub const OBJECT_LOCK_MS: core::ops::RangeInclusive<u64> = 3_600_000..=3_660 * 86_400_000;
+/// Tasks that use one repository at the same time.
+pub const REPOSITORY_TASKS_MAX: usize = 32;
+/// Backup jobs.
+pub const BACKUP_JOBS_MAX: usize = 64;
+/// VMs that a backup job names.
+pub const BACKUP_JOB_VMS_MAX: usize = 4096;
+/// Length of a schedule, a time zone, a retention policy or the command of a restore test, in bytes.
+pub const BACKUP_SETTING_MAX: usize = 256;
+/// Time after which an unfinished backup is reported, in milliseconds.
+pub const BACKUP_OVERDUE_MS: core::ops::RangeInclusive<u64> = 1_000..=30 * 86_400_000;
+/// Time for a guest to pass a restore test, in milliseconds.
+pub const PROOF_TIMEOUT_MS: core::ops::RangeInclusive<u64> = 5_000..=6 * 3_600_000;
+/// Backup tasks, ended ones included. The oldest results make room for new tasks.
+pub const BACKUP_TASKS_MAX: usize = 3 * VMS_MAX;
+/// Attempts at one task. A migration, a failover or a stop of its VM interrupts a backup.
+pub const BACKUP_ATTEMPTS_MAX: u8 = 8;
+/// Volumes that are being restored.
+pub const RESTORES_MAX: usize = 1024;
+/// Units in which the progress of one is recorded.
+pub const RESTORE_UNITS_MAX: u64 = 65_536;
+/// Time for which a deleted VM or volume can be undeleted, in milliseconds.
+pub const UNDELETE_MS: u64 = 86_400_000;
+
 /// Notification channels.
 pub const CHANNELS_MAX: usize = 8;
 /// Recipients of one mail channel.

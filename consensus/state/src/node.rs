@@ -66,7 +66,7 @@ impl Node {
     /// The first bridge of such a VM that has lost its uplink here.
     #[must_use]
     pub fn lost_uplink_of<'a>(&self, spec: &'a VmSpec) -> Option<&'a str> {
-        spec.nics.iter().map(|nic| nic.bridge.as_str()).find(|bridge| self.lost_uplinks.contains(*bridge))
+        spec.connected_nics().map(|nic| nic.bridge.as_str()).find(|bridge| self.lost_uplinks.contains(*bridge))
     }
 }
 

@@ -462,7 +462,7 @@ fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
     let narrow = |nic: &Nic| {
         nic.advertised_mtu().is_some_and(|advertised| facts.mtu_of(&nic.bridge).is_some_and(|has| has < advertised))
     };
-    let nics = spec.nics.iter().filter(|nic| !facts.bridges.contains(&nic.bridge) || narrow(nic)).count();
+    let nics = spec.connected_nics().filter(|nic| !facts.bridges.contains(&nic.bridge) || narrow(nic)).count();
     let few = node.facts.processors > 0 && node.facts.processors < spec.vcpus;
     let no_firmware = spec.firmware().is_some() && facts.firmware(spec.secure_boot).is_none();
     let no_tpm = spec.tpm().is_some() && !facts.has_tpm();

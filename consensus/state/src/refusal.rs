@@ -5,6 +5,7 @@ use alloc::string::{String, ToString};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    backup::BackupTaskId,
     chaos::FaultRefusal,
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId},
     text_sanitizing::sanitize,
@@ -233,6 +234,18 @@ pub enum Refusal {
     /// The settings of this VM differ from those that a conditional change expects.
     #[error("VM {0} has been modified since that revision; read its definition again and retry")]
     VmModified(String),
+    /// The repository was removed.
+    #[error("the repository no longer exists; see `pollux repo list`")]
+    NoSuchRepository,
+    /// The backup job was deleted.
+    #[error("the backup job no longer exists; see `pollux backup job list`")]
+    NoSuchBackupJob,
+    /// There is no such backup task, or a later result has replaced it.
+    #[error("there is no backup task {}; see `pollux backup tasks`", .0.0)]
+    NoSuchBackupTask(BackupTaskId),
+    /// The state of a repository, a backup job or a task does not allow it.
+    #[error("{0}")]
+    Backup(String),
 }
 
 /// The reason why a join token is refused.
@@ -266,6 +279,10 @@ pub enum JoinTokenRefusal {
 impl Refusal {
     pub(crate) fn invalid(what: &str, why: impl AsRef<str>) -> Self {
         Self::Invalid { what: what.to_string(), why: sanitize(why.as_ref()) }
+    }
+
+    pub(crate) fn backup(why: impl AsRef<str>) -> Self {
+        Self::Backup(sanitize(why.as_ref()))
     }
 
     pub(crate) fn in_use(node: &str, why: impl AsRef<str>) -> Self {

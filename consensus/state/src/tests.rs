@@ -1,6 +1,7 @@
 //! Scenario tests of the whole state machine. Both checks of [`crate::invariant`] run after every entry.
 
 mod access;
+mod backups;
 mod chaos;
 mod dedup_and_size_limits;
 mod disk_serials;
@@ -30,6 +31,7 @@ mod quorum_recovery;
 mod racks;
 mod rebuilds;
 mod reconfigure;
+mod recycle_bin;
 mod replicas;
 mod scheduler;
 mod takeover_disk_rewinds;

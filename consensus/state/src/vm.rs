@@ -384,6 +384,11 @@ impl VmSpec {
         self.disks.iter().filter(|disk| disk.role == DiskRole::Data)
     }
 
+    /// The NICs that are on a bridge.
+    pub fn connected_nics(&self) -> impl Iterator<Item = &Nic> {
+        self.nics.iter().filter(|nic| !nic.disconnected)
+    }
+
     /// Its ISOs, each with its drive.
     pub fn isos(&self) -> impl Iterator<Item = (VolumeId, u8)> {
         self.disks.iter().filter_map(|disk| match disk.role {
@@ -421,13 +426,16 @@ pub struct Nic {
     /// The VLANs that its guest tags itself.
     #[serde(default, skip_serializing_if = "VlanTrunk::is_empty")]
     pub trunk: VlanTrunk,
+    /// It is on no bridge, as in a restore test, so another VM may have the same address.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub disconnected: bool,
 }
 
 impl Nic {
     /// A NIC that leaves its VLAN to the bridge.
     #[must_use]
     pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
-        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default() }
+        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default(), disconnected: false }
     }
 
     /// True if it needs a bridge that filters VLANs.

@@ -17,6 +17,7 @@
 //! ```
 
 use alloc::{
+    boxed::Box,
     collections::{BTreeMap, BTreeSet},
     string::String,
 };
@@ -28,6 +29,7 @@ use crate::{
     id::{Generation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::VOLUME_BLOCK_BYTES,
     operation::ReplicaCopyReport,
+    volume_restore::VolumeRestore,
 };
 
 /// A directory on a node that holds replicas. Users write it `NODE:NAME`. Its size and free space change without any
@@ -91,6 +93,9 @@ pub struct Volume {
     /// Replicas that a comparison found not to be all equal. Only an operator can know which is right.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub mismatched: BTreeSet<ReplicaId>,
+    /// Present while its data is arriving from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<VolumeRestore>>,
 }
 
 fn is_zero(count: &u8) -> bool {
@@ -169,6 +174,8 @@ pub enum VolumeHoldPurpose {
     Verify,
     /// Nobody writes to it while a snapshot is taken.
     Snapshot,
+    /// The volume is read into a repository.
+    Backup,
 }
 
 impl VolumeHoldPurpose {
@@ -176,7 +183,7 @@ impl VolumeHoldPurpose {
     #[must_use]
     pub fn is_preemptible(self) -> bool {
         match self {
-            Self::Copy | Self::Verify => true,
+            Self::Copy | Self::Verify | Self::Backup => true,
             Self::Import | Self::Export | Self::Snapshot => false,
         }
     }
@@ -190,6 +197,7 @@ impl VolumeHoldPurpose {
             Self::Copy => "resyncing one of its replicas",
             Self::Verify => "verifying it",
             Self::Snapshot => "taking a snapshot of it",
+            Self::Backup => "backing it up",
         }
     }
 }

@@ -35,6 +35,13 @@ pub(crate) fn start(format: LogFormat) -> Result<(), ApiError> {
     result.map_err(|error| ApiError::internal(format!("cannot start logging: {error}")))
 }
 
+/// Starts the log of a backup worker, whose lines the daemon copies into its own.
+pub(crate) fn start_for_worker() {
+    let builder = tracing_subscriber::fmt().with_env_filter("error,pollux=warn").with_writer(io::stderr);
+    // A worker can do without its log.
+    let _ = builder.without_time().with_ansi(false).log_internal_errors(false).try_init();
+}
+
 /// Drops lines while their reader, such as journald, is stalled: waiting for it would stall heartbeats and guests. There is no
 /// queue, which would lose the last lines before a crash.
 struct LossyLogWriter<W> {

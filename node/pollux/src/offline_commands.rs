@@ -61,6 +61,8 @@ fn config(socket: &Path, verb: NodeRunArgs) -> DaemonRunConfig {
         users: QemuUidRange { first, count: last - first + 1 },
         ioeventfd: verb.ioeventfd,
         direct_io: verb.direct_io,
+        // Also after an upgrade has replaced the file.
+        backup_worker: daemon::WorkerProgram { path: "/proc/self/exe".into(), memory_bytes: verb.backup_memory },
         cgroup: verb.cgroup,
         scrub: ScrubSettings {
             bytes_per_s: verb.scrub_rate,

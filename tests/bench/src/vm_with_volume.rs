@@ -63,5 +63,5 @@ pub(crate) fn delete_vm(testbed: &BenchTestbed) -> Result<()> {
 /// Deletes the VM and its volume.
 pub(crate) fn destroy(testbed: &BenchTestbed) -> Result<()> {
     delete_vm(testbed)?;
-    testbed.pollux(&["volume", "delete", DISK, "--yes"]).map(drop)
+    testbed.pollux(&["volume", "delete", DISK, "--yes", "--now"]).map(drop)
 }

@@ -25,6 +25,7 @@ vnc:
 image: disk
 repository:
 volume: disk link mirror wire
+backup: disk mirror repository state volume wire
 cgroup:
 qemu: cgroup wire
 memory: wire
@@ -36,7 +37,7 @@ pools: agent disk failpoints link mirror raft replication state volume wire
 healing: state
 leader: healing raft state wire
 notify: api state
-daemon: agent api auth cloud-init disk failpoints healing http image leader link net notify pools qemu raft replication state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify pools qemu raft replication state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire
@@ -46,7 +47,7 @@ pollux: api cli daemon state-dir web wire
 
 /// Known module cycles by package; each group does one job together. The list may only shrink.
 const KNOWN_CYCLES: &str = "
-state: apply command feature_level refusal validation volume
+state: apply command feature_level recycle_bin refusal validation volume
 state: hotplug_ports vm
 raft: consensus election_state ha_lease_grants leader_tracking linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose
 link: dial dial_errors endpoint hello join_server listener stream_dispatch

@@ -155,6 +155,7 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         rewind: None,
         missing_replicas: 0,
         mismatched: Default::default(),
+        restore: None,
         snapshot: None,
     }
 }

@@ -98,7 +98,9 @@ pub fn assert_succeeds(command: &mut Command) {
     assert!(status.as_ref().is_ok_and(|status| status.success()), "{command:?} failed: {status:?}");
 }
 
-pub(crate) fn repository() -> PathBuf {
+/// The top of the checkout.
+#[must_use]
+pub fn repository() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.ancestors().nth(2).unwrap_or(here).to_owned()
 }

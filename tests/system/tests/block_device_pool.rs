@@ -62,7 +62,7 @@ fn block_device_pool_survives_daemon_restarts() {
         wait_true("the replica to be there again", || seen().exists());
     }
 
-    let _: Volume = cluster.run("n1", "volume delete data --yes").json();
+    let _: Volume = cluster.run("n1", "volume delete data --yes --now").json();
     wait_true("the replica to be gone", || !seen().exists());
     let _: PoolListCliRow = cluster.run("n1", "pool remove n1:fast").json();
     wait_true("the device to be unmounted", || !is_mounted(&cluster, &device.0));

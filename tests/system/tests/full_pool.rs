@@ -18,6 +18,7 @@ fn start_vm(cluster: &TestCluster, guest: &TestGuestClient) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_guest_on_full_pool_can_be_stopped_or_migrated() {
     let cluster = TestCluster::start(3);
     cluster.add_pools();

@@ -126,6 +126,7 @@ fn boot_in_lockstep(cluster: &TestCluster) -> (TestGuestClient, String) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn hotplug_in_lockstep_keeps_guest_protected() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_in_lockstep(&cluster);

@@ -10,6 +10,7 @@ const BLOCKS: u32 = 2048;
 const RATE: u32 = 1000;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn lockstep_guest_survives_repeated_host_failures() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_vm("n2");

@@ -1,5 +1,6 @@
 //! The system tests, one topic per file. They share a binary because linking forty takes minutes.
 
+mod backups;
 mod block_device_pool;
 mod bridges;
 mod console;

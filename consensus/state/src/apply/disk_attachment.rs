@@ -4,10 +4,13 @@
 use alloc::{format, vec::Vec};
 
 use super::{
-    ApplyResult, EventSubject, LogEntryApplier, volume_holds::check_complete, volume_snapshots::check_writable,
+    ApplyResult, EventSubject, LogEntryApplier,
+    restores::{check_not_in_test, check_restored},
+    volume_holds::check_complete,
+    volume_snapshots::check_writable,
 };
 use crate::{
-    command::{ApplyOutcome, Refusal},
+    command::{ApplyOutcome, BackupCommand, Command, Refusal},
     feature_level::{LARGE_GUESTS_SINCE, QUEUED_ATTACH_CHECK_SINCE},
     id::{Generation, VmId, VolumeId},
     limits::DISKS_MAX_LEVEL_6,
@@ -80,6 +83,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::volume(volume, format!("it is not attached to VM {name}")));
         }
         self.check_not_migrating_with(vm.id, volume.id)?;
+        check_not_in_test(volume)?;
         if vm.spec.firmware() == Some(volume.id) {
             let reason =
                 format!("it stores the firmware variables of VM {name}; it is released when {name} is deleted");
@@ -118,6 +122,9 @@ impl LogEntryApplier<'_> {
     /// volumes attached when it was accepted.
     pub(super) fn check_attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
         self.check_attachable(volume)?;
+        if self.vm(vm)?.pair.is_some() {
+            check_restored(volume)?;
+        }
         if self.state.level < QUEUED_ATTACH_CHECK_SINCE {
             return Ok(());
         }
@@ -140,6 +147,9 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_attachable(&self, volume: &Volume) -> Result<(), Refusal> {
         self.check_unattached(volume)?;
         self.check_not_held(volume)?;
+        if !matches!(self.proposal.command, Command::Backup(BackupCommand::RestoreVm { .. })) {
+            check_not_in_test(volume)?;
+        }
         check_writable(volume)?;
         check_complete(volume)
     }

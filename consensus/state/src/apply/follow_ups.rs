@@ -40,6 +40,9 @@ impl LogEntryApplier<'_> {
         let changed = self.state.vms_changed_since(&last);
         self.prune_outages(&changed);
         self.update_exposure(&changed);
+        self.limit_recycle_bin();
+        self.state.backups.tasks.update_index();
+        self.state.recycle_bin.volumes.update_index();
         self.state.vms.update_index();
         self.state.volumes.update_index();
         self.state.operations.update_index();

@@ -187,6 +187,8 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, "it is about to migrate; it will be protected afterwards"));
         }
         self.state.check_lockstep(&vm.spec)?;
+        // A takeover would undo writes of the restore that the log has recorded.
+        self.state.restoring_volume_of(&vm.spec).map_or(Ok(()), super::restores::check_restored)?;
         self.check_incarnation(vm, owner)?;
         let secondary = self.host(to)?;
         if to == owner.node {

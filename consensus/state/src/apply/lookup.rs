@@ -17,7 +17,7 @@ use crate::{
 pub enum VmTerm {
     /// Its name.
     Name(String),
-    /// The address of a NIC that it has, or gets at its next start.
+    /// The address of a connected NIC that it has, or gets at its next start.
     Mac(MacAddr),
     /// A node that has any role for it.
     Node(NodeId),
@@ -35,7 +35,7 @@ impl Indexed for Vm {
     fn terms(&self) -> Vec<VmTerm> {
         let mut terms = vec![VmTerm::Name(self.spec.name.clone()), VmTerm::Home(self.home, self.spec.priority)];
         let nics = self.spec.nics.iter().chain(self.next.iter().flat_map(|next| &next.nics));
-        terms.extend(nics.map(|nic| VmTerm::Mac(nic.mac)));
+        terms.extend(nics.filter(|nic| !nic.disconnected).map(|nic| VmTerm::Mac(nic.mac)));
         let migration = self.phase.migration().map(|(_, from, to)| [from, to]);
         let succession = self.successor.map(|it| [it.from, it.to]);
         let others = [self.phase.owner(), self.pair.as_ref().map(|it| it.secondary), self.taken.map(|it| it.from)];
@@ -66,6 +66,8 @@ pub enum VolumeTerm {
     Migrating,
     /// One of its replicas is missing, has failed or is out of sync.
     Degraded,
+    /// Its data is arriving from a backup.
+    Restoring,
 }
 
 impl Indexed for Volume {
@@ -82,6 +84,7 @@ impl Indexed for Volume {
         let is_degraded = self.missing_replicas > 0
             || self.replicas.iter().any(|(id, it)| it.failed.is_some() || !self.set.contains(id));
         terms.extend(is_degraded.then_some(VolumeTerm::Degraded));
+        terms.extend(self.restore.as_ref().map(|_| VolumeTerm::Restoring));
         terms
     }
 }

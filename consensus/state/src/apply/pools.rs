@@ -69,6 +69,7 @@ impl LogEntryApplier<'_> {
                 format!("it holds replicas of {used}; move them first (`pollux volume move`), or delete the volumes");
             return Err(Refusal::PoolInUse { pool: location, why: sanitize(&why) });
         }
+        self.empty_recycle_bin_of(&[id].into());
         self.state.pools.remove(&id);
         self.event(EventSubject::node(node), format!("pool {location} was removed"));
         Ok(ApplyOutcome::Done)
@@ -142,6 +143,7 @@ impl LogEntryApplier<'_> {
                 format!("{name} was removed from the cluster, along with the migration's source or target replica");
             self.end_operation(op, OperationResult::Failed { reason });
         }
+        self.empty_recycle_bin_of(&pools);
         self.state.pools.retain(|id, _| !pools.contains(id));
         wanted.iter().for_each(|(id, count)| self.keep_wanted_replicas(*id, *count));
         wanted.len()

@@ -59,8 +59,9 @@ impl ClusterState {
             node.witness &= !node.authority;
         }
         let cluster = state.cluster.replace(recovery.cluster).unwrap_or(recovery.cluster);
-        for id in self.volumes.keys() {
-            let Some(volume) = state.volumes.get_mut(id) else { continue };
+        for id in self.volumes.keys().chain(self.recycle_bin.volumes.keys()) {
+            let deleted = state.recycle_bin.volumes.get_mut(id).map(|deleted| &mut deleted.object);
+            let Some(volume) = state.volumes.get_mut(id).or(deleted) else { continue };
             volume.generation = Generation(volume.generation.0.saturating_add(RECOVERY_ID_GAP));
             volume.version = volume.version.saturating_add(RECOVERY_ID_GAP);
         }
@@ -89,6 +90,13 @@ impl ClusterState {
         let mut step =
             LogEntryApplier { state: &mut state, rules: &ApplySafetyChecks::default(), position, proposal: &proposal };
         step.event(EventSubject::node(recovery.founder), text);
+        for (volume, _) in self.restoring_volumes() {
+            let text = format!(
+                "volume {} was being restored, and may lose writes of its guest; restore it again",
+                volume.name
+            );
+            step.event(EventSubject::volume(volume.id), text);
+        }
         Ok(state)
     }
 }

@@ -128,7 +128,7 @@ impl LogEntryApplier<'_> {
         if other(VmTerm::Name(spec.name.clone())).is_some() {
             return Err(Refusal::NameTaken(spec.name.clone()));
         }
-        let taken = spec.nics.iter().find_map(|nic| Some((nic.mac, other(VmTerm::Mac(nic.mac))?)));
+        let taken = spec.connected_nics().find_map(|nic| Some((nic.mac, other(VmTerm::Mac(nic.mac))?)));
         let Some((mac, vm)) = taken else { return Ok(()) };
         Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
     }
@@ -139,9 +139,10 @@ impl LogEntryApplier<'_> {
         for disk in disks.iter().filter(|disk| !has_volume(old, disk.volume)) {
             self.check_attachable_to(id, self.volume(disk.volume)?)?;
         }
-        old.iter()
-            .filter(|disk| !has_volume(disks, disk.volume))
-            .try_for_each(|disk| self.check_not_migrating_with(id, disk.volume))
+        old.iter().filter(|disk| !has_volume(disks, disk.volume)).try_for_each(|disk| {
+            super::restores::check_not_in_test(self.volume(disk.volume)?)?;
+            self.check_not_migrating_with(id, disk.volume)
+        })
     }
 
     /// Gives the VM the volumes of `disks` in place of its own. The caller changes its specification afterwards.

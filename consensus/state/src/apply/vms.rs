@@ -12,10 +12,11 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredVmState) -> ApplyResult {
+    /// Checks that the cluster can have such a VM in addition.
+    pub(super) fn check_new_vm(&self, spec: &VmSpec, home: NodeId) -> Result<(), Refusal> {
         spec.validate()?;
         self.check_volume_count(spec)?;
-        let home_name = self.host(home)?.name.clone();
+        self.host(home)?;
         self.check_unique(spec, None)?;
         self.check_serials_unique(spec)?;
         for disk in &spec.disks {
@@ -25,6 +26,12 @@ impl LogEntryApplier<'_> {
         if self.state.vms.len() >= max {
             return Err(Refusal::full("VMs", max));
         }
+        Ok(())
+    }
+
+    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredVmState) -> ApplyResult {
+        self.check_new_vm(spec, home)?;
+        let home_name = self.node_name(home);
         let (id, now) = (self.state.last_vm.next(), self.proposal.at);
         let vm = Vm {
             id,
@@ -101,6 +108,7 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} was deleted", vm.spec.name);
         self.assign_disks(id, None);
         self.state.vms.remove(&id);
+        self.remove_backup_tasks_of(id);
         self.event(EventSubject::vm(id), text);
         Ok(ApplyOutcome::Done)
     }

@@ -46,7 +46,7 @@ impl LogEntryApplier<'_> {
                 check_writable(volume)?;
                 self.check_unattached(volume)?;
             }
-            VolumeHoldPurpose::Export | VolumeHoldPurpose::Snapshot => {
+            VolumeHoldPurpose::Export | VolumeHoldPurpose::Snapshot | VolumeHoldPurpose::Backup => {
                 check_complete(volume)?;
                 check_finished(volume)?;
             }
@@ -57,7 +57,9 @@ impl LogEntryApplier<'_> {
             let why = format!("its replica in {location} does not exist yet; try again in a moment");
             return Err(Refusal::volume(volume, why));
         }
-        let blocks = |hold: &OfflineVolumeHold| purpose.is_preemptible() || !hold.purpose.is_preemptible();
+        // A backup gives way to a VM's start, but not to the maintenance that goes on under its hold anyway.
+        let is_maintenance = matches!(purpose, VolumeHoldPurpose::Copy | VolumeHoldPurpose::Verify);
+        let blocks = |hold: &OfflineVolumeHold| is_maintenance || !hold.purpose.is_preemptible();
         if let Some(hold) = volume.holder.filter(blocks).filter(|_| !self.state.is_unattended(volume)) {
             return Err(self.hold_refusal(volume, hold));
         }

@@ -13,7 +13,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{ApplyResult, EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier, restores::check_restored};
 use crate::{
     UnixMs,
     apply::lookup::VolumeTerm,
@@ -66,6 +66,7 @@ impl LogEntryApplier<'_> {
         check_name("snapshot", label)?;
         let volume = self.volume_at(id, expect)?;
         check_writable(volume)?;
+        check_restored(volume)?;
         self.check_writer(volume)?;
         let name = format!("{}@{label}", volume.name);
         self.check_volume_name_free(&name)?;

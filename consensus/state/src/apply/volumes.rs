@@ -90,6 +90,7 @@ impl LogEntryApplier<'_> {
             rewind: None,
             missing_replicas: 0,
             mismatched: BTreeSet::new(),
+            restore: None,
             snapshot,
         };
         self.state.volumes.insert(id, volume);

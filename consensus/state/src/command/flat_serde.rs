@@ -11,7 +11,9 @@ use serde::{
 };
 use strum::VariantNames;
 
-use super::{AccessCommand, ChaosCommand, Command, NotifyCommand, VmCommand, VolumeCommand};
+use super::{
+    AccessCommand, BackupCommand, ChaosCommand, Command, NotifyCommand, RecycleBinCommand, VmCommand, VolumeCommand,
+};
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -28,6 +30,12 @@ impl Serialize for Command {
             return command.serialize(serializer);
         }
         if let Self::Notify(command) = self {
+            return command.serialize(serializer);
+        }
+        if let Self::Backup(command) = self {
+            return command.serialize(serializer);
+        }
+        if let Self::RecycleBin(command) = self {
             return command.serialize(serializer);
         }
         Self::serialize(self, serializer)
@@ -63,6 +71,10 @@ impl<'de> Visitor<'de> for CommandSerdeVisitor {
             AccessCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Access)
         } else if in_group(NotifyCommand::VARIANTS) {
             NotifyCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Notify)
+        } else if in_group(BackupCommand::VARIANTS) {
+            BackupCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Backup)
+        } else if in_group(RecycleBinCommand::VARIANTS) {
+            RecycleBinCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::RecycleBin)
         } else {
             Command::deserialize(PreReadSerdeVariant { kind, content })
         }

@@ -32,6 +32,8 @@ impl ClusterState {
         self.vms.values().try_for_each(|vm| self.check_vm(vm))?;
         self.check_outages()?;
         self.check_disks()?;
+        self.check_backup_state()?;
+        self.check_recycle_bin()?;
         self.check_operations()
     }
 
@@ -40,12 +42,13 @@ impl ClusterState {
             ("nodes", self.nodes.len(), NODES_MAX),
             ("removed nodes", self.removed.len(), REMOVED_MAX),
             ("tokens", self.tokens.len(), TOKENS_MAX),
-            ("VMs", self.vms.len(), VMS_MAX),
+            ("VMs", self.vms.len() + self.recycle_bin.vms.len(), VMS_MAX),
             ("operations", self.operations.len(), OPERATIONS_MAX),
             ("events", self.events.len(), EVENTS_MAX),
             ("outcomes", self.outcomes.len(), OUTCOMES_MAX),
             ("pools", self.pools.len(), POOLS_MAX),
-            ("volumes", self.volumes.len(), VOLUMES_MAX),
+            ("volumes", self.volumes.len() + self.recycle_bin.volumes.len(), VOLUMES_MAX),
+            ("backup tasks", self.backups.tasks.len(), crate::limits::BACKUP_TASKS_MAX),
         ];
         sizes.into_iter().try_for_each(|(what, len, max)| {
             require(len <= max, "everything is bounded", || format!("{len} {what}, at most {max}"))
@@ -116,7 +119,7 @@ impl ClusterState {
             require(names.insert(&vm.spec.name), "names of VMs are unique", || vm.spec.name.clone())?;
             // A pending specification usually keeps most of the VM's NICs.
             let nics = vm.spec.nics.iter().chain(vm.next.iter().flat_map(|next| &next.nics));
-            for mac in nics.map(|nic| nic.mac).collect::<BTreeSet<_>>() {
+            for mac in nics.filter(|nic| !nic.disconnected).map(|nic| nic.mac).collect::<BTreeSet<_>>() {
                 require(macs.insert(mac), "MAC addresses are unique", || mac.to_string())?;
             }
         }

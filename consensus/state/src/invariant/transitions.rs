@@ -6,12 +6,12 @@ use alloc::{
 };
 
 use super::{
-    CheckResult, ClusterStateTransition, InvariantViolation, chaos_transitions::check_chaos, require,
-    volume_transitions::check_disks,
+    CheckResult, ClusterStateTransition, InvariantViolation, backups::check_backups, chaos_transitions::check_chaos,
+    require, volume_transitions::check_disks,
 };
 use crate::{
     ClusterState,
-    command::{ApplyOutcome, Command, Proposal, VmCommand, VolumeCommand},
+    command::{ApplyOutcome, Command, Proposal, RecycleBinCommand, VmCommand, VolumeCommand},
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
@@ -50,6 +50,7 @@ pub fn check(
     check_vms(transition)?;
     check_failovers(transition)?;
     check_disks(transition)?;
+    check_backups(transition)?;
     check_chaos(transition)?;
     check_operations(transition)?;
     check_events(transition)
@@ -85,11 +86,14 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         settings,
         notifications,
         jobs,
+        backups,
+        recycle_bin,
         last_follow_ups: _,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
         && (removed, former, jobs) == (&after.removed, &after.former, &after.jobs)
+        && (backups, recycle_bin) == (&after.backups, &after.recycle_bin)
         && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
         && (availability, settings, notifications) == (&after.availability, &after.settings, &after.notifications)
         && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
@@ -149,13 +153,15 @@ fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
-            let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) if vm == id);
+            let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) | Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }) if vm == id);
             let idle = matches!(old.phase, Stopped { .. }) && old.desired != DesiredVmState::Running;
             require(requested && idle, "a VM is deleted only on request and when stopped", || old.spec.name.clone())?;
         }
     }
     for (id, new) in after.vms.iter().filter(|(id, _)| !before.vms.contains_key(id)) {
-        require(*id > before.last_vm, "the id of a VM is never used again", || id.to_string())?;
+        let deleted = before.recycle_bin.vms.get(id).map(|deleted| &deleted.object);
+        let is_undeleted = deleted.is_some_and(|old| (old.generation, old.created) == (new.generation, new.created));
+        require(*id > before.last_vm || is_undeleted, "the id of a VM is never used again", || id.to_string())?;
         require(new.phase.owner().is_none(), "a new VM has no owner", || new.spec.name.clone())?;
     }
     Ok(())

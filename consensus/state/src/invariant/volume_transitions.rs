@@ -6,7 +6,7 @@ use super::{
     CheckResult, ClusterStateTransition, require, snapshot_transitions::describe_change, volumes::describe_volume,
 };
 use crate::{
-    command::{Command, VmCommand, VolumeCommand},
+    command::{BackupCommand, Command, RecycleBinCommand, VmCommand, VolumeCommand},
     feature_level::{LOCKSTEP_GROW_SINCE, LOCKSTEP_HOTPLUG_SINCE},
     id::{OpId, Owner, ReplicaId},
     operation::{Operation, OperationKind, VolumeMigratingWithVm},
@@ -25,12 +25,21 @@ pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult
             transition.check_volume(old, new)?;
         } else {
             let requested = proposal.command.expected_volume_generation() == Some((old.id, old.generation))
-                && matches!(proposal.command, Command::Volume(VolumeCommand::DeleteVolume { .. }));
+                && matches!(
+                    proposal.command,
+                    Command::Volume(VolumeCommand::DeleteVolume { .. })
+                        | Command::RecycleBin(RecycleBinCommand::RecycleVolume { .. })
+                );
             let free = old.user.is_none() && old.moving.is_none() && transition.blocking_hold(old).is_none();
             require(requested && free, "a volume is deleted only on request and when unused", || describe_volume(old))?;
         }
     }
     for (id, new) in after.volumes.iter().filter(|(id, _)| !before.volumes.contains_key(id)) {
+        if let Some(deleted) = before.recycle_bin.volumes.get(id) {
+            let same = *new == Volume { name: new.name.clone(), ..deleted.object.clone() };
+            require(same, "an undeleted volume is as it was, but for its name", || describe_volume(new))?;
+            continue;
+        }
         require(*id > before.last_volume, "the id of a volume is never used again", || id.to_string())?;
         let fresh = new.replicas.iter().all(|(id, replica)| *id > before.last_replica && !replica.made);
         require(fresh, "a new volume's replicas are new and not yet created", || describe_volume(new))?;
@@ -107,7 +116,11 @@ impl ClusterStateTransition<'_> {
             let valid = match (&self.proposal.command, old.user, new.user) {
                 (Command::Volume(VolumeCommand::AttachVolume { vm, .. }), None, Some(user)) => named && *vm == user,
                 (Command::Volume(VolumeCommand::DetachVolume { vm, .. }), Some(user), None) => named && *vm == user,
-                (Command::CreateVm { .. }, None, Some(user)) => user > self.before.last_vm,
+                (Command::CreateVm { .. } | Command::Backup(BackupCommand::RestoreVm { .. }), None, Some(user)) => {
+                    user > self.before.last_vm
+                }
+                (Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }), Some(user), None) => *vm == user,
+                (Command::RecycleBin(RecycleBinCommand::UndeleteVm { vm, .. }), None, Some(user)) => *vm == user,
                 (Command::Vm(VmCommand::ChangeVm { vm, change }), had, has) => {
                     change.disks.is_some() && had.or(has) == Some(*vm) && had.xor(has).is_some()
                 }

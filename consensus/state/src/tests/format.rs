@@ -6,9 +6,17 @@ use pollux_wire::{
 };
 use strum::VariantNames as _;
 
-use super::*;
+use super::{
+    backups::{NIGHTLY, VAULT, backed_up, job_settings, repository_settings, restore_volume},
+    *,
+};
 use crate::{
+    BackupCommand, RecycleBinCommand,
     access::{AccessControl, User},
+    backup::{
+        BackupJob, BackupJobId, BackupJobSettings, BackupRepository, BackupTask, BackupTaskId, BackupTaskResult,
+        BackupWork, ProofSettings, RepositoryId, VmSelection,
+    },
     chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
     failover_history::{CompletedFailover, FailoverHistory, FailoverKind, MeasuredHaRestartDelays, PendingFailover},
@@ -20,6 +28,7 @@ use crate::{
     smbios_uuid::SmbiosUuid,
     vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, TakeoverAwaitingLease},
     volume::{OfflineVolumeHold, Pool, Replica, StorageMigration, VolumeMoveRetention, VolumeSnapshot},
+    volume_restore::{MissingUnits, VolumeRestore},
 };
 
 /// One proposal per kind of command, in the order of the golden file.
@@ -152,6 +161,42 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         }
         .into(),
         NotifyCommand::RecordDelivery { name: "ops".into(), delivered: 9, failure: Some("no answer".into()) }.into(),
+        BackupCommand::AddRepository { name: "vault".into(), settings: repository_settings("/mnt") }.into(),
+        BackupCommand::ChangeRepository {
+            repository: VAULT,
+            expect: repository_settings("/mnt").into(),
+            settings: repository_settings("/srv"),
+        }
+        .into(),
+        BackupCommand::RemoveRepository { repository: VAULT }.into(),
+        BackupCommand::CreateBackupJob { name: "nightly".into(), settings: job_settings(VAULT) }.into(),
+        BackupCommand::ChangeBackupJob { job: NIGHTLY, settings: job_settings(VAULT) }.into(),
+        BackupCommand::DeleteBackupJob { job: NIGHTLY }.into(),
+        BackupCommand::BeginBackupRun { job: NIGHTLY, due: Some(NOON) }.into(),
+        BackupCommand::QueueBackupTask {
+            repository: VAULT,
+            vm: Some(WEB),
+            work: BackupWork::Backup { full: true, proof: None },
+        }
+        .into(),
+        BackupCommand::RetryBackupTask { task: BackupTaskId(3) }.into(),
+        BackupCommand::ClaimBackupTask { task: BackupTaskId(3), incarnation: FIRST_RUN }.into(),
+        BackupCommand::EndBackupTask { task: BackupTaskId(3), incarnation: FIRST_RUN, result: backed_up(5) }.into(),
+        BackupCommand::CancelBackupTask { task: BackupTaskId(3) }.into(),
+        restore_volume("data", VAULT, &[P1, P2]).into(),
+        BackupCommand::RecordRestored {
+            volume: DATA,
+            generation: Generation(2),
+            units: vec![0, 9],
+            failure: Some("no answer".into()),
+        }
+        .into(),
+        BackupCommand::RestoreVm { spec: spec("web").into(), home: N1, desired: STOP, original: Some(WEB) }.into(),
+        RecycleBinCommand::RecycleVm { vm: WEB }.into(),
+        RecycleBinCommand::RecycleVolume { volume: DATA, expect: Generation(2) }.into(),
+        RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() }.into(),
+        RecycleBinCommand::UndeleteVolume { volume: DATA, name: "data".into() }.into(),
+        RecycleBinCommand::Purge { vms: vec![WEB], volumes: vec![DATA] }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -173,6 +218,8 @@ fn every_kind_of_command_has_a_sample() {
         ChaosCommand::VARIANTS,
         AccessCommand::VARIANTS,
         NotifyCommand::VARIANTS,
+        BackupCommand::VARIANTS,
+        RecycleBinCommand::VARIANTS,
     ];
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
         assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
@@ -393,7 +440,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.nodes = (0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())).collect();
     let trunk: Vec<_> = (0..TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
-    let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk };
+    let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk, disconnected: true };
     let spec = VmSpec {
         name: "v".repeat(NAME_MAX),
         kernel: "/".repeat(PATH_MAX),
@@ -525,6 +572,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
             kept: Some(VolumeMoveRetention { since: u64::MAX, report }),
         }),
         incomplete: true,
+        restore: None,
         serial: Some("s".repeat(20)),
         rewind: Some(crate::volume::ReplicaRewindDecision {
             replica: ReplicaId(u64::MAX),
@@ -567,6 +615,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         crate::job::NodeJob { owner: secondary, title: text(), request: "r".repeat(JOB_REQUEST_MAX), attempts: 1 };
     state.jobs = (0..JOBS_MAX as u64).map(|number| (op_id(number), job.clone())).collect();
 
+    add_largest_backups(&mut state);
+
     let bytes = cbor_record::encode(&state, EncodedSizeLimit::State).expect("it fits");
     assert!(bytes.len() < STATE_BYTES_MAX, "{} bytes", bytes.len());
     let decoded = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State);
@@ -576,4 +626,46 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let vm = state.vms[&VmId(0)].clone();
     (0..VMS_MAX as u64).for_each(|id| state.vms.insert(VmId(VMS_MAX as u64 + id), vm.clone()));
     assert!(cbor_record::encode(&state, EncodedSizeLimit::State).is_err());
+}
+
+/// Deleted objects count towards the limits for VMs and volumes, and are smaller than the largest of those.
+fn add_largest_backups(state: &mut ClusterState) {
+    let (name, setting, text) = (|| "n".repeat(NAME_MAX), || "s".repeat(BACKUP_SETTING_MAX), || "t".repeat(TEXT_MAX));
+    let (repository, job, max) = (RepositoryId(u64::MAX), BackupJobId(u64::MAX), u64::MAX);
+    let settings = repository_settings(&"/".repeat(POOL_PATH_MAX));
+    let one = BackupRepository { id: repository, name: name(), settings, added: max, locked_until: Some(max) };
+    state.backups.repositories = (0..REPOSITORIES_MAX as u64).map(|id| (RepositoryId(max - id), one.clone())).collect();
+    let proof = ProofSettings { check: Some(setting()), timeout_ms: max };
+    let vms = VmSelection::Only((0..BACKUP_JOB_VMS_MAX as u64).map(|id| VmId(max - id)).collect());
+    let settings = BackupJobSettings {
+        vms,
+        schedule: setting(),
+        zone: setting(),
+        keep: setting(),
+        proof: Some(proof.clone()),
+        ..job_settings(repository)
+    };
+    let one = BackupJob { id: job, name: name(), settings, last_due: max };
+    state.backups.jobs = (0..BACKUP_JOBS_MAX as u64).map(|id| (BackupJobId(max - id), one.clone())).collect();
+    let task = BackupTask {
+        id: BackupTaskId(max),
+        repository,
+        vm: Some(VmId(max)),
+        job: Some(job),
+        work: BackupWork::Prove { backup: max, proof },
+        queued: max,
+        node: NodeId(max),
+        runner: Some(daemon(NodeId(max), max)),
+        attempts: u8::MAX,
+        retries: u8::MAX,
+        ended: Some((max, BackupTaskResult::Failed { code: name(), reason: text() })),
+    };
+    state.backups.tasks = (0..BACKUP_TASKS_MAX as u64).map(|id| (BackupTaskId(max - id), task.clone())).collect();
+    (state.backups.last_id, state.backups.last_task) = (max, max);
+    let missing = MissingUnits::covering(1 << 40, core::iter::once(0..1 << 40));
+    let restore =
+        VolumeRestore { repository, backup: max, disk: name(), missing, test: Some(task.id), failure: Some(text()) };
+    for id in (0..RESTORES_MAX as u64).map(|id| VolumeId(max - id)) {
+        state.volumes.insert(id, Volume { restore: Some(restore.clone().into()), ..state.volumes[&id].clone() });
+    }
 }

@@ -9,6 +9,8 @@ use proptest::{
     test_runner::{Config, RngAlgorithm, TestCaseError, TestCaseResult, TestError, TestRng, TestRunner},
 };
 
+mod backup_commands;
+
 use super::*;
 use crate::{
     failover_history::MeasuredHaRestartDelays, ha_settings::HaRestartOverrides, invariant,
@@ -75,7 +77,9 @@ const USERS_START: u8 = 72;
 /// Kinds from `USERS_START` up to this concern users.
 const HEALING_START: u8 = 77;
 /// Kinds from `HEALING_START` up to this concern rebuilds, settings and notifications.
-const ACTIONS_END: u8 = 91;
+const BACKUPS_START: u8 = 91;
+/// Kinds from `BACKUPS_START` up to this concern backups, restores and the recycle bin.
+const ACTIONS_END: u8 = 119;
 /// Kinds from this on concern HA restarts.
 const RESTARTS_START: u8 = 60;
 /// Kinds from this on concern lockstep.
@@ -104,13 +108,26 @@ fn user_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
 }
 
 fn healing_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
-    let kinds = prop_oneof![1 => 0..VMS_END, 4 => VMS_END..PAIRS_START, 2 => HEALING_START..ACTIONS_END];
+    let kinds = prop_oneof![1 => 0..VMS_END, 4 => VMS_END..PAIRS_START, 2 => HEALING_START..BACKUPS_START];
+    prop::collection::vec(action(kinds), 1..240)
+}
+
+fn backup_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
+    let kinds = prop_oneof![2 => 0..VMS_END, 3 => VMS_END..FAULTS_START, 6 => BACKUPS_START..ACTIONS_END];
     prop::collection::vec(action(kinds), 1..240)
 }
 
 fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     let mixed = prop::collection::vec(action(0..ACTIONS_END), 1..240);
-    prop_oneof![vm_actions(), disk_actions(), pair_actions(), fault_actions(), healing_actions(), mixed]
+    prop_oneof![
+        vm_actions(),
+        disk_actions(),
+        pair_actions(),
+        fault_actions(),
+        healing_actions(),
+        backup_actions(),
+        mixed
+    ]
 }
 
 /// The kinds of command seen, each with `true` if one was accepted and `false` if one was refused.
@@ -187,7 +204,8 @@ impl StateMachineProptestDriver {
             PAIRS_START..FAULTS_START => self.pair_command(action),
             FAULTS_START..USERS_START => self.fault_command(action),
             USERS_START..HEALING_START => user_command(action),
-            HEALING_START.. => self.healing_command(action),
+            HEALING_START..BACKUPS_START => self.healing_command(action),
+            BACKUPS_START.. => self.backup_command(action),
         };
         let id = op_id(1_000_000 + self.past.len() as u64);
         Proposal { user: None, trigger: None, id, by, at: NOON + u64::from(action.variant), command }
@@ -722,6 +740,7 @@ fn cause(variant: u8) -> VmStopCause {
 
 fn purpose(variant: u8) -> VolumeHoldPurpose {
     match variant % 5 {
+        4 if variant.is_multiple_of(2) => VolumeHoldPurpose::Backup,
         4 => VolumeHoldPurpose::Snapshot,
         0 => VolumeHoldPurpose::Import,
         1 => VolumeHoldPurpose::Export,
@@ -778,6 +797,7 @@ fn every_command_is_both_accepted_and_refused() {
     fixed_runner(128).run(&fault_actions(), run).expect("all allowed");
     fixed_runner(32).run(&user_actions(), run).expect("all allowed");
     fixed_runner(128).run(&healing_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&backup_actions(), run).expect("all allowed");
     let tally = tally.into_inner();
     let missing: Vec<_> = super::format::sample_proposals()
         .iter()
@@ -816,6 +836,12 @@ fn without_version_check_an_invariant_breaks() {
 fn without_fault_exclusion_an_invariant_breaks() {
     let broken = first_violation(&ApplySafetyChecks::without_one_fault_at_a_time(), &fault_actions());
     assert!(broken.contains("only one node has an injected fault at a time"), "{broken}");
+}
+
+#[test]
+fn without_due_time_check_an_invariant_breaks() {
+    let broken = first_violation(&ApplySafetyChecks::without_due_time_check(), &backup_actions());
+    assert!(broken.contains("a backup job runs once for each due time"), "{broken}");
 }
 
 #[test]

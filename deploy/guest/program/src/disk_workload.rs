@@ -1,13 +1,14 @@
 //! The disk workload: continuously writes, flushes and reads back blocks of `/dev/vda`, and tracks what each must hold.
 //!
-//! Each write of block *i* increments its number. Its first words are its index and that number, and the rest is
-//! derived from both. Only one thread uses the disk, so a read must return the last completed write. A failed write may
+//! Each write of block *i* increments its number. Its first words are its index, that number and a digest of all
+//! blocks' numbers, and the rest is derived from the first two. Only one thread uses the disk, so a read must return the last completed write. A failed write may
 //! leave either version or a mix, which is read once and accepted from then on. After a reboot [`DiskWorkload::adopt`]
 //! accepts the disk's contents, after checking that every block is intact and, as far as the client knows, holds at
 //! least what was flushed.
 
 use std::{
     fs::{File, OpenOptions},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -19,6 +20,8 @@ use nix::libc;
 
 const BLOCK_BYTES: usize = 4096;
 const WORDS: usize = BLOCK_BYTES / 8;
+/// The word of a block that has the [`digest`] of the disk after its write.
+const DIGEST_WORD: usize = 2;
 /// Start of the blocks on the disk, in bytes: the space before it is left to a boot loader.
 const BASE: u64 = 1 << 20;
 /// Blocks in one request when all are read. With one each, an emulated guest on a busy machine needs 10 ms a block.
@@ -52,6 +55,8 @@ struct DiskWorkloadState {
     device: String,
     /// The number that each block holds.
     expected: Vec<u64>,
+    /// Their [`digest`].
+    digest: u64,
     running: bool,
     /// A flush follows each write.
     flushes_each: bool,
@@ -84,6 +89,7 @@ impl DiskWorkload {
         if state.device != device {
             device.clone_into(&mut state.device);
             state.expected.clear();
+            state.digest = 0;
         }
         if state.expected.len() < blocks {
             state.expected.resize(blocks, 0);
@@ -154,6 +160,7 @@ impl DiskWorkload {
         state.generation += 1;
         state.running = false;
         device.clone_into(&mut state.device);
+        state.digest = digest(&expected);
         state.expected = expected;
         Ok(format!("OK {sum}"))
     }
@@ -219,6 +226,30 @@ fn content(block: usize, number: u64) -> Box<DirectIoBlock> {
     content
 }
 
+/// A hash of the numbers of all blocks. It is a sum, so that a write updates it in one step.
+fn digest(numbers: &[u64]) -> u64 {
+    numbers.iter().enumerate().fold(0, |sum, (block, number)| sum.wrapping_add(digest_term(block, *number)))
+}
+
+fn digest_term(block: usize, number: u64) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (block, number).hash(&mut hasher);
+    if number == 0 { 0 } else { hasher.finish() }
+}
+
+/// Checks that the first `blocks` blocks of a disk's copy are intact, and that the disk once had them all at the same
+/// time: then the block that was written last has their digest. Returns their numbers.
+pub(crate) fn check_image(file: &File, blocks: usize) -> Result<String, String> {
+    let numbers = read_all(file, blocks)?;
+    let (wanted, mut found) = (digest(&numbers).to_le_bytes(), [0; 8]);
+    let mut has_digest =
+        |block| file.read_exact_at(&mut found, offset(block) + 8 * DIGEST_WORD as u64).is_ok() && found == wanted;
+    if !(0..blocks).any(&mut has_digest) {
+        return Err("its blocks are from different moments".to_owned());
+    }
+    Ok(format!("OK {}", numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")))
+}
+
 fn offset(block: usize) -> u64 {
     BASE + (block * BLOCK_BYTES) as u64
 }
@@ -252,7 +283,9 @@ fn number_in(block: usize, found: &[u8]) -> Result<u64, String> {
     let mut number = [0; 8];
     number.copy_from_slice(&found[8..16]);
     let number = u64::from_le_bytes(number);
-    let mismatch = content(block, number).0.chunks_exact(8).zip(found.chunks_exact(8)).position(|(a, b)| a != b);
+    let expected = content(block, number);
+    let mut words = expected.0.chunks_exact(8).zip(found.chunks_exact(8)).enumerate();
+    let mismatch = words.position(|(word, (a, b))| a != b && word != DIGEST_WORD);
     match mismatch {
         None => Ok(number),
         Some(word) => Err(format!("block {block} with number {number} is wrong from word {word} of {WORDS} on")),
@@ -311,7 +344,9 @@ fn step(state: &mut DiskWorkloadState, file: &File, block: usize, round: u64) {
         return;
     }
     let number = state.expected[block] + 1;
-    let content = content(block, number);
+    let digest = state.digest.wrapping_sub(digest_term(block, number - 1)).wrapping_add(digest_term(block, number));
+    let mut content = content(block, number);
+    content.0[8 * DIGEST_WORD..][..8].copy_from_slice(&digest.to_le_bytes());
     let started = Instant::now();
     let wrote = file.write_all_at(&content.0, offset(block));
     record_latency(state, started.elapsed());
@@ -320,7 +355,7 @@ fn step(state: &mut DiskWorkloadState, file: &File, block: usize, round: u64) {
     match done {
         Ok(()) => {
             state.writes += 1;
-            state.expected[block] = number;
+            (state.expected[block], state.digest) = (number, digest);
         }
         Err(error) => {
             state.errors += 1;
@@ -402,6 +437,21 @@ mod tests {
             });
             assert_eq!(disk.state().expected, read_all(&file, BLOCKS).unwrap());
         }
+    }
+
+    #[test]
+    fn image_from_two_moments_is_detected() {
+        let file = File::from(memfd_create("disk", MFdFlags::empty()).unwrap());
+        file.set_len(offset(2)).unwrap();
+        let mut state = DiskWorkloadState { expected: vec![0; 2], ..DiskWorkloadState::default() };
+        assert_eq!(check_image(&file, 2).unwrap(), "OK 0 0");
+        step(&mut state, &file, 0, 0);
+        let mut old = [0; BLOCK_BYTES];
+        file.read_exact_at(&mut old, offset(0)).unwrap();
+        [0, 1].into_iter().for_each(|block| step(&mut state, &file, block, 0));
+        assert_eq!(check_image(&file, 2).unwrap(), "OK 2 1");
+        file.write_all_at(&old, offset(0)).unwrap();
+        assert_eq!(check_image(&file, 2).unwrap_err(), "its blocks are from different moments");
     }
 
     #[test]

@@ -52,6 +52,11 @@
 //!
 //! In the small guest this program serves the agent requests that Pollux uses ([`qemu_guest_agent`]).
 //!
+//! # On a host
+//!
+//! `pollux-guest --check-image FILE BLOCKS` checks that a copy of the workload's disk shows one moment. It prints `OK`
+//! and each block's number, or `ERR` and the reason.
+//!
 //! # Power button
 //!
 //! The ACPI power button, reported through the event devices, acts like `POWEROFF`.
@@ -94,6 +99,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
 fn main() -> io::Result<()> {
+    if let [_, flag, path, blocks] = &std::env::args().collect::<Vec<_>>()[..]
+        && flag == "--check-image"
+    {
+        let checked = disk_workload::check_image(&fs::File::open(path)?, blocks.parse().map_err(io::Error::other)?);
+        println!("{}", checked.unwrap_or_else(|reason| format!("ERR {reason}")));
+        return Ok(());
+    }
     // `POWEROFF` is real, so this program must not run outside the guest image by mistake.
     if std::env::var_os("POLLUX_GUEST").is_none() {
         eprintln!(

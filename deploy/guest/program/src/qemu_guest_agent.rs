@@ -1,4 +1,4 @@
-//! A minimal QEMU guest agent for guests without one. It implements what Pollux uses: the clock and the addresses.
+//! A minimal QEMU guest agent for guests without one. It implements what Pollux uses: the clock, the addresses and commands.
 //!
 //! Requests and responses are JSON lines. The few known requests are matched by name.
 
@@ -6,6 +6,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, BufRead, BufReader, Write},
     path::PathBuf,
+    process::Stdio,
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -59,7 +60,19 @@ fn respond(request: &str) -> String {
     if request.contains("guest-sync-delimited") {
         return format!("{SENTINEL}{{\"return\": {}}}\n", number_after(request, "\"id\":").unwrap_or(0));
     }
-    let result = if request.contains("guest-get-time") {
+    // First, because a command may contain any other name.
+    let result = if let Some(command) = shell_command(request) {
+        let status = crate::shell::shell().arg("-c").arg(command).stdin(Stdio::null()).status();
+        // The command has ended already, and its "process ID" carries its exit code.
+        status
+            .map(|status| format!("{{\"pid\": {}}}", crate::shell::code(status) + 1))
+            .map_err(|_| "it cannot be started")
+    } else if request.contains("guest-exec-status") {
+        let code = number_after(request, "\"pid\":").and_then(|pid| pid.checked_sub(1));
+        code.map(|code| format!("{{\"exited\": true, \"exitcode\": {code}}}")).ok_or("no such process")
+    } else if request.contains("guest-ping") {
+        Ok("{}".to_owned())
+    } else if request.contains("guest-get-time") {
         Ok(now().as_nanos().to_string())
     } else if request.contains("guest-set-time") {
         number_after(request, "\"time\":").ok_or("no time").and_then(set_clock).map(|()| "{}".to_owned())
@@ -71,6 +84,18 @@ fn respond(request: &str) -> String {
     match result {
         Ok(value) => format!("{{\"return\": {value}}}\n"),
         Err(why) => format!("{{\"error\": {{\"class\": \"GenericError\", \"desc\": \"{why}\"}}}}\n"),
+    }
+}
+
+/// The command in a request to execute `sh -c COMMAND`. Only quotes and backslashes are unescaped.
+fn shell_command(request: &str) -> Option<String> {
+    let (mut letters, mut command) = (request.split_once("[\"-c\",\"")?.1.chars(), String::new());
+    loop {
+        match letters.next()? {
+            '"' => return Some(command),
+            '\\' => command.push(letters.next()?),
+            letter => command.push(letter),
+        }
     }
 }
 

@@ -36,7 +36,7 @@ fn execute(command: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
 }
 
 /// The distribution's shell, or else that of busybox.
-fn shell() -> Command {
+pub(crate) fn shell() -> Command {
     if Path::new("/bin/sh").exists() {
         return Command::new("/bin/sh");
     }
@@ -61,7 +61,7 @@ fn read_tail(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     }
 }
 
-fn code(status: ExitStatus) -> i32 {
+pub(crate) fn code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| SIGNAL_EXIT_BASE + status.signal().unwrap_or(0))
 }
 

@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_qemu::VncConnection;
+use pollux_qemu::{GuestAgentError, GuestProbe, GuestProbeReply, VncConnection};
 use pollux_replication::{
     ConsoleLog, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
 };
@@ -323,6 +323,11 @@ pub trait Guest: ReplicableGuest {
     /// guest has locked the tray.
     async fn unplug(&self, _spec: &VmSpec, _device: &HotpluggableDevice, _force: bool) -> GuestResult<()> {
         Err(ReplicatedGuestError::new("its devices cannot change while it runs"))
+    }
+
+    /// Asks its guest agent a question.
+    async fn probe(&self, _probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
+        Err(GuestAgentError::Closed)
     }
 
     /// Has its guest agent write out and freeze its file systems. `false`: it has no agent, or one that cannot.

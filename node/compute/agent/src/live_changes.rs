@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pollux_qemu::{GuestAgentError, GuestProbe, GuestProbeReply};
 use pollux_replication::ReplicatedGuestError;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
@@ -141,6 +142,14 @@ impl VmActorRegistry {
         let rebuilt = tokio::time::timeout(REBUILD_TIMEOUT, rebuilt).await;
         let rebuilt = rebuilt.unwrap_or(Err(VmRequestError::Timeout(REBUILD_TIMEOUT)));
         rebuilt.map_err(|error| VmRequestError::Secondary(Box::new(error)))
+    }
+
+    /// Asks the agent of a guest a question.
+    ///
+    /// # Errors
+    /// The guest does not run here, or its agent does not answer.
+    pub async fn probe(&self, vm: VmId, probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
+        self.guest(vm).ok_or(GuestAgentError::Closed)?.probe(probe).await
     }
 
     /// Freezes the guest's file systems, if its agent can, and pauses it for at most `time`. Concurrent callers wait.

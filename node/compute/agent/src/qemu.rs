@@ -307,6 +307,11 @@ impl QemuMachineFactory {
         let spec = &request.spec;
         let mut nics = Vec::new();
         for nic in spec.nic_slots() {
+            if nic.0.disconnected {
+                // Its frames go nowhere.
+                nics.push(nics::create_nic(nic, request.offloads).await?.1);
+                continue;
+            }
             let (port, nic_fd) = self.create_nic(request.vm, request.generation, nic, request.offloads).await?;
             ports.push(port);
             nics.push(nic_fd);

@@ -43,7 +43,7 @@ impl QemuGuestLauncher {
             found.push(Blocker::new(FIRMWARE, why.to_string()));
         }
         found.extend(spec.tpm().and_then(|_| tpm::swtpm_path().err()).map(|why| Blocker::new(TPM, why.to_string())));
-        let nics = spec.nics.clone();
+        let nics: Vec<Nic> = spec.connected_nics().cloned().collect();
         let check_network = move || [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat();
         found.extend(rtnl_lock_offload::run(check_network).await);
         found.extend(memory_blocker(spec, self.reclaimable_mib()));
@@ -101,7 +101,7 @@ impl VmNetworkWarnings {
     /// Checks the connectivity that such a VM would have on this host, as far as the kernel can tell.
     pub async fn check(spec: &VmSpec) -> Self {
         let mut warnings = Self::default();
-        for nic @ Nic { bridge, .. } in &spec.nics {
+        for nic @ Nic { bridge, .. } in spec.connected_nics() {
             let (name, vlans) = (bridge.clone(), vlans(nic));
             match rtnl_lock_offload::run(move || pollux_net::check_uplink(&name, &vlans)).await {
                 Ok(UplinkStatus { problem, forward_delay_ms }) => {

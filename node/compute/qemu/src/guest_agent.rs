@@ -10,7 +10,7 @@ use rustix::{
     io::Errno,
     net::{SendFlags, send},
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{io::AsyncReadExt, net::UnixStream, sync::Mutex, time::timeout};
 
@@ -45,6 +45,37 @@ pub enum GuestAgentError {
     /// The channel closed together with the machine.
     #[error("the guest agent's channel is closed")]
     Closed,
+}
+
+/// A question to a guest agent in a restore test.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GuestProbe {
+    /// Respond.
+    Ping,
+    /// Start a program.
+    Start {
+        /// Its path.
+        program: String,
+        /// Its arguments.
+        arguments: Vec<String>,
+    },
+    /// Tell whether it has exited.
+    Status {
+        /// Its process ID.
+        pid: u64,
+    },
+}
+
+/// The answer to a [`GuestProbe`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuestProbeReply {
+    /// The ID of the process that was started.
+    pub pid: Option<u64>,
+    /// The process has ended.
+    pub exited: bool,
+    /// Its exit code, unless a signal ended it.
+    pub exitcode: Option<i64>,
 }
 
 /// The daemon's end of a guest's channel.
@@ -134,6 +165,20 @@ impl GuestAgent {
     /// See [`GuestAgentError`].
     pub async fn thaw(&self) -> Result<(), GuestAgentError> {
         self.execute("guest-fsfreeze-thaw", || json!({}), FREEZE_TIMEOUT).await.map(drop)
+    }
+
+    /// Asks one question of a restore test.
+    ///
+    /// # Errors
+    /// See [`GuestAgentError`].
+    pub async fn probe(&self, probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
+        let (command, arguments) = match probe {
+            GuestProbe::Ping => ("guest-ping", json!({})),
+            GuestProbe::Start { program, arguments } => ("guest-exec", json!({ "path": program, "arg": arguments })),
+            GuestProbe::Status { pid } => ("guest-exec-status", json!({ "pid": pid })),
+        };
+        let reply = self.execute(command, || arguments, REPLY_TIMEOUT).await?;
+        serde_json::from_value(reply).map_err(|error| GuestAgentError::BadReply(error.to_string()))
     }
 
     async fn execute(

@@ -60,7 +60,7 @@ pub use console::{CONSOLE_RING_BYTES, SerialConsole};
 pub use device_checkpoint::DeviceCheckpointError;
 pub use device_state::{DeviceStateLoadError, DeviceStateSaveError};
 pub use device_state_layout::{DeviceStateLayout, DeviceStateLayoutError};
-pub use guest_agent::{GuestAgent, GuestAgentError};
+pub use guest_agent::{GuestAgent, GuestAgentError, GuestProbe, GuestProbeReply};
 pub use host_cpu::HostCpuInfo;
 pub use host_info::{QemuVersion, QemuVersionError, kvm_usable, qemu_version, tsc, x86_64_level};
 pub use hot_add::HotAddSlots;

@@ -443,6 +443,7 @@ impl VmCore {
             | ApplyOutcome::Accepted(_)
             | ApplyOutcome::PoolAdded(_)
             | ApplyOutcome::VolumeCreated(_)
+            | ApplyOutcome::TaskQueued(_)
             | ApplyOutcome::ReplicaAdded(_)
             | ApplyOutcome::Set(_) => {}
         }

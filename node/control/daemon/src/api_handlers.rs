@@ -168,6 +168,15 @@ impl ApiBackend for DaemonApiService {
         Box::pin(async move { crate::vms::screen::open(&self.0, find_vm(&self.applied(), name)?) })
     }
 
+    fn backup_disk<'a>(
+        &'a self,
+        repository: &'a str,
+        id: &'a str,
+        disk: &'a str,
+    ) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>> {
+        Box::pin(crate::backups::serve_disk(self, repository, id, disk))
+    }
+
     fn fill_upload<'a>(
         &'a self,
         id: &'a str,

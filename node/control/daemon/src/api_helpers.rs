@@ -216,9 +216,12 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         Refusal::NoSuchOperation(_) => error(ErrorCode::OperationNotFound),
         Refusal::NoSuchUser(_) => error(ErrorCode::UserNotFound),
         Refusal::NoSuchChannel(_) => error(ErrorCode::ChannelNotFound).todo("see `pollux notify list`"),
+        Refusal::NoSuchRepository => error(ErrorCode::RepositoryNotFound),
+        Refusal::NoSuchBackupJob => error(ErrorCode::BackupJobNotFound),
+        Refusal::NoSuchBackupTask(_) => error(ErrorCode::OperationNotFound),
         Refusal::NoSuchReplica { volume, .. } => error(ErrorCode::ReplicaNotFound).volume(volume),
         Refusal::Invalid { .. } => error(ErrorCode::InvalidArgument),
-        Refusal::Founding(_) => error(ErrorCode::FailedPrecondition),
+        Refusal::Founding(_) | Refusal::Backup(_) => error(ErrorCode::FailedPrecondition),
         Refusal::NameTaken(_) => error(ErrorCode::AlreadyExists),
         Refusal::Token(_) => error(ErrorCode::JoinTokenRejected),
         Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } | Refusal::VmModified(vm) => {

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use crate::{
     jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
     monitoring::usage_history::UsageHistory,
+    node_backups::NodeBackups,
     peers::rpc::RpcRequest,
 };
 
@@ -47,6 +48,7 @@ pub(crate) struct DaemonContext {
     pub(crate) usage_history: Mutex<UsageHistory>,
     pub(crate) uplinks: Mutex<UplinkTracker>,
     pub(crate) image_tool: QemuImg,
+    pub(crate) backups: NodeBackups,
     pub(crate) transfers: ImportExportJobs,
     pub(crate) uploads: UploadedImageStore,
     /// The address of the HTTPS API, or why it is closed.

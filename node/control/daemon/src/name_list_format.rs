@@ -1,4 +1,4 @@
-//! Formats a list of object names for a message.
+//! Formats the names of objects: lists for messages, and the names of copies.
 
 /// Number of names in a sentence; the others are counted.
 const LISTED_MAX: usize = 5;
@@ -14,6 +14,14 @@ pub(crate) fn format_names<'a>(what: &str, names: impl IntoIterator<Item = &'a s
         (all, more) => format!("{} and {more} more", all.join(", ")),
     };
     format!("{what}s {list}")
+}
+
+/// The name of a copied volume: `web-data` of VM `web` is `copy-data` of VM `copy`.
+pub(crate) fn derived_volume_name(volume: &str, vm: &str, to: &str) -> String {
+    match volume.strip_prefix(vm) {
+        Some(rest) => format!("{to}{rest}"),
+        None => format!("{to}-{volume}"),
+    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use pollux_state::{
 
 use crate::{
     api_helpers::{DaemonApiService, reject_on_witness, starting_error},
+    name_list_format::derived_volume_name,
     name_lookup::find_vm,
     peers::{rpc::SnapshotVolumesRpcRequest, rpc_client},
     storage::{discard_volumes, find_volume, usage_on},
@@ -139,7 +140,8 @@ impl DaemonApiService {
             let mut view =
                 SnapshotCloneResultView { vm: None, volumes: Vec::new(), own_identity: false, left_out: Vec::new() };
             for (of, part) in volumes.iter().zip(&parts) {
-                let name = vm.map_or_else(|| request.to.clone(), |vm| clone_name(&of.name, &vm.spec.name, &request.to));
+                let name = vm
+                    .map_or_else(|| request.to.clone(), |vm| derived_volume_name(&of.name, &vm.spec.name, &request.to));
                 let sources = sources(part, &reflink);
                 let clone = VolumeCommand::CloneVolume { volume: part.id, name: name.clone(), sources };
                 let (_, ApplyOutcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
@@ -240,14 +242,6 @@ impl DaemonApiService {
 /// The replicas of a snapshot in these pools.
 fn sources(snapshot: &Volume, reflink: &BTreeSet<PoolId>) -> BTreeSet<ReplicaId> {
     snapshot.replicas.iter().filter(|(_, replica)| reflink.contains(&replica.pool)).map(|(id, _)| *id).collect()
-}
-
-/// The name of a copied volume: `web-data` of VM `web` is `copy-data` of VM `copy`.
-fn clone_name(volume: &str, vm: &str, to: &str) -> String {
-    match volume.strip_prefix(vm) {
-        Some(rest) => format!("{to}{rest}"),
-        None => format!("{to}-{volume}"),
-    }
 }
 
 fn subjects(of: &SnapshotRef) -> Subjects {

@@ -9,9 +9,10 @@ use pollux_raft::{ConsensusStatus, LivenessVerdict, NodeHealth, RaftLogHealth};
 use pollux_replication::{EpochStats, MemoryVerifyProgress};
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
+    backup::BackupTask,
     event::ClusterEvent,
     frozen_reason_texts::{is_not_converging, is_pool_full},
-    id::NodeId,
+    id::{NodeId, VmId},
     node::Node,
     operation::{MigrationReport, Operation, OperationKind, OperationResult, ReplicaCopyReport},
     vm::{self, Vm},
@@ -151,6 +152,7 @@ impl ApiViewBuilder<'_> {
             memory_mib: spec.memory_mib,
             vcpus: spec.vcpus,
             nics: spec.nics.iter().map(nic_view).collect(),
+            last_backup: last_backup_time(self.state, vm.id),
             disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
             screen: spec.screen,
             secure_boot: spec.secure_boot,
@@ -491,6 +493,11 @@ fn stop_cause(cause: &vm::VmStopCause) -> String {
         vm::VmStopCause::StartFailed(why) => format!("it could not be started: {why}"),
         vm::VmStopCause::HostLost(who) => format!("its host was lost: {who}"),
     }
+}
+
+/// The moment that a VM's newest backup shows.
+pub(crate) fn last_backup_time(state: &ClusterState, vm: VmId) -> Option<UnixMs> {
+    state.backups.tasks_of(Some(vm)).filter_map(BackupTask::report).map(|report| report.time).max()
 }
 
 #[cfg(test)]

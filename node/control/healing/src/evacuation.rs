@@ -133,7 +133,7 @@ fn is_improvement(state: &ClusterState, vm: &Vm, host: &Node, to: NodeId, cause:
     let Some(target) = state.nodes.get(&to) else { return false };
     let is_cut_off = |node: &Node, bridge: &String| node.lost_uplinks.contains(bridge);
     let keeps_uplinks =
-        vm.spec.nics.iter().all(|nic| !is_cut_off(target, &nic.bridge) || is_cut_off(host, &nic.bridge));
+        vm.spec.connected_nics().all(|nic| !is_cut_off(target, &nic.bridge) || is_cut_off(host, &nic.bridge));
     let keeps_protection = !vm.has_synced_secondary() || state.stays_protected(vm, to);
     keeps_uplinks
         && match cause {

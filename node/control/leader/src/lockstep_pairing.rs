@@ -165,7 +165,8 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
 fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
     let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner));
     let alone = vm.pair.is_none() && vm.taken.is_none() && vm.successor.is_none();
-    runs && alone && vm.desired == DesiredVmState::Running && !state.awaits_unpairing(vm.id)
+    let is_ready = !state.awaits_unpairing(vm.id) && state.restoring_volume_of(&vm.spec).is_none();
+    runs && alone && vm.desired == DesiredVmState::Running && is_ready
 }
 
 fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReason> {

@@ -246,6 +246,18 @@ impl StateDir {
         self.join("port.json")
     }
 
+    /// The keys and credentials of backup repositories.
+    #[must_use]
+    pub fn repository_secrets(&self) -> PathBuf {
+        self.join("repositories")
+    }
+
+    /// Copies of those repositories' indexes and catalogs.
+    #[must_use]
+    pub fn backup_cache(&self) -> PathBuf {
+        self.join("backup-cache")
+    }
+
     /// Files that clients have sent, until they are imported.
     #[must_use]
     pub fn uploads(&self) -> PathBuf {

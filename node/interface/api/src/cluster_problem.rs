@@ -111,6 +111,20 @@ pub enum ProblemCode {
     PoolSpaceLow,
     /// A pool is full.
     PoolFull,
+    /// The last backup of a VM by a job has failed.
+    BackupFailed,
+    /// A job's backup of a VM has not finished in time.
+    BackupOverdue,
+    /// A backup by a job did not pass its restore test.
+    RestoreTestFailed,
+    /// A backup found changed data that had not been tracked.
+    UntrackedChanges,
+    /// The last verification or prune of a repository has failed.
+    RepositoryFailed,
+    /// Nobody has confirmed a copy of a repository's recovery key.
+    RecoveryKeyUnconfirmed,
+    /// The restore of a volume makes no progress.
+    RestoreStalled,
     /// A notification channel cannot be reached.
     NotificationFailed,
     /// A node has an injected fault.

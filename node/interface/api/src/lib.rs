@@ -18,6 +18,8 @@
 //! level-triggered, so a lost response is harmless.
 
 mod access;
+mod backup;
+mod backup_job;
 mod cdrom_media;
 mod chaos;
 mod cluster;
@@ -37,7 +39,9 @@ mod operation;
 mod placement_explanation;
 mod pool;
 mod protection;
+mod recycle_bin;
 mod replica_verification;
+mod repository;
 pub mod request_codec;
 mod resource_usage;
 mod scheduling;
@@ -55,6 +59,14 @@ mod volume;
 pub use access::{
     AddUser, HttpsEndpointView, IssuedUserKeyView, RemoteAccessView, ReserveUploadRequest, SetUserRole, UPLOAD_PREFIX,
     UploadedFileView, UserRole, UserView, WEB_PORT,
+};
+pub use backup::{
+    BACKUP_DISK_PROTOCOL, BackupDetailView, BackupDiskView, BackupReportView, BackupTaskKind, BackupTaskProgress,
+    BackupTaskState, BackupTaskView, BackupView, CreateBackup, PROOF_TIMEOUT_MS_DEFAULT, ProveBackup, RestoreBackup,
+    RestoredVmView,
+};
+pub use backup_job::{
+    BackupJobView, BackupJobVms, CreateBackupJob, KEEP_DEFAULT, OVERDUE_AFTER_MS_DEFAULT, SetBackupJob,
 };
 pub use cdrom_media::{
     EjectIso, INSTALL_DISK_BYTES_DEFAULT, InsertIso, InstallVm, IsoView, SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT,
@@ -95,7 +107,12 @@ pub use protection::{
     FailoverDrillRequest, LockstepCost, LockstepForecast, LockstepPreflight, MemoryVerifyProgressView, Protection,
     SecondaryCandidateView, SecondaryView, SetVmProtectionRequest, UnprotectedTimeView,
 };
+pub use recycle_bin::{DeletedView, RecycleBinView, Undelete};
 pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
+pub use repository::{
+    AddRepository, ConfirmRepositoryKey, REPOSITORY_TIMEOUT_MS_DEFAULT, RecoverySheetView, RemoveRepository,
+    RepositoryCheckView, RepositoryHostCheck, RepositoryView, SecretText, SetRepository, VerifyRepository,
+};
 pub use resource_usage::{ResourceUsageSample, UsageView};
 pub use scheduling::{
     BalanceVmsRequest, DrainNode, DrainPlan, DrainView, HealingView, LoadBalancePlanView, PlannedBalanceMigration,
@@ -118,7 +135,7 @@ pub use vm_spec::{
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,
-    MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,
+    MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeRestoreView, VolumeView, WriterView,
 };
 
 /// Largest request body in bytes.
@@ -127,7 +144,7 @@ pub const BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Request timeout in milliseconds.
 pub const REQUEST_MS_MAX: u64 = 15_000;
-/// Additional time for a request that clones volumes, in milliseconds. Cloning takes longer the more fragmented they are.
+/// Additional time for a request that clones volumes or uses a backup repository, in milliseconds.
 pub const CLONE_MS_MAX: u64 = 9 * 60_000;
 /// Longest wait of a long poll in milliseconds; longer ones are shortened to it.
 pub const WAIT_MS_MAX: u64 = 30_000;

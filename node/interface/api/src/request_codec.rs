@@ -25,6 +25,8 @@ pub struct ReadQuery {
 pub struct DeleteVolumeQuery {
     /// Generation that the user saw.
     pub generation: Option<u64>,
+    /// Delete permanently.
+    pub now: bool,
 }
 
 impl DeleteVolumeQuery {
@@ -36,7 +38,8 @@ impl DeleteVolumeQuery {
         if !body.is_empty() {
             return serde_json::from_value(Value::Object(body)).map_err(|error| invalid_body(&error));
         }
-        query?.generation.map(|generation| DeleteVolume { generation }).ok_or_else(|| {
+        let Self { generation, now } = query?;
+        generation.map(|generation| DeleteVolume { generation, now }).ok_or_else(|| {
             ApiError::invalid("the request lacks the volume's expected generation")
                 .todo("read the volume, and add ?generation=N")
         })
@@ -90,10 +93,13 @@ mod tests {
     #[test]
     fn generation_comes_from_query_or_body() {
         let request = |query: Option<u64>, json: &str| {
-            DeleteVolumeQuery::request(Ok(DeleteVolumeQuery { generation: query }), body(json.as_bytes()).unwrap())
+            DeleteVolumeQuery::request(
+                Ok(DeleteVolumeQuery { generation: query, now: false }),
+                body(json.as_bytes()).unwrap(),
+            )
         };
         for (query, json) in [(Some(7), ""), (None, r#"{"generation":7}"#), (Some(8), r#"{"generation":7}"#)] {
-            assert_eq!(request(query, json), Ok(DeleteVolume { generation: 7 }), "{json}");
+            assert_eq!(request(query, json), Ok(DeleteVolume { generation: 7, now: false }), "{json}");
         }
         assert!(request(None, "").unwrap_err().message.contains("generation"));
         assert!(request(Some(7), r#"{"generatoin":7}"#).unwrap_err().message.contains("generatoin"));
@@ -101,7 +107,7 @@ mod tests {
         let wrong = || Err(ApiError::invalid("?generation=x"));
         assert!(DeleteVolumeQuery::request(wrong(), Map::new()).is_err());
         let body = body(br#"{"generation":7}"#).unwrap();
-        assert_eq!(DeleteVolumeQuery::request(wrong(), body), Ok(DeleteVolume { generation: 7 }));
+        assert_eq!(DeleteVolumeQuery::request(wrong(), body), Ok(DeleteVolume { generation: 7, now: false }));
     }
 
     #[test]

@@ -235,6 +235,9 @@ pub struct VmView {
     /// Changes that apply at its next start; `null`: none.
     #[serde(default)]
     pub next: Option<Box<SetVm>>,
+    /// The moment that its newest backup shows, as far as the cluster remembers.
+    #[serde(default)]
+    pub last_backup: Option<u64>,
 }
 
 /// Output of a VM on its serial console.
@@ -272,6 +275,9 @@ pub struct DeleteVm {
     /// is deleted. Without this parameter the volumes are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volumes: Option<String>,
+    /// Delete permanently. Otherwise it can be undeleted for a day.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub now: bool,
 }
 
 /// Return a VM to its migration source, because the target is dead.

@@ -135,6 +135,9 @@ pub struct VolumeView {
     /// Result of the last comparison of its replicas; `null`: unknown.
     #[serde(default)]
     pub compared: Option<ComparedView>,
+    /// Present while its data is arriving from a backup.
+    #[serde(default)]
+    pub restore: Option<VolumeRestoreView>,
     /// Time at which it was created.
     pub created: u64,
 }
@@ -185,12 +188,28 @@ pub struct GrowVolume {
     pub size_bytes: u64,
 }
 
+/// The progress of a volume's restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct VolumeRestoreView {
+    /// The repository.
+    pub repository: String,
+    /// The backup's ID.
+    pub backup: String,
+    /// The data that is still to come, at most, in bytes.
+    pub missing_bytes: u64,
+    /// The reason why it makes no progress.
+    pub failure: Option<String>,
+}
+
 /// Delete a volume and its data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteVolume {
     /// Generation that the user saw. The request is refused if the volume has been used since.
     pub generation: u64,
+    /// Delete permanently. Otherwise it can be undeleted for a day.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub now: bool,
 }
 
 /// Attach a volume to a stopped VM.

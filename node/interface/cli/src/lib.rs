@@ -15,6 +15,7 @@
 //! It must never depend on the daemon's packages, such as VMs, the log or QEMU: whatever a user can do must also be
 //! possible through the API.
 
+mod backup;
 mod bandwidth_arg;
 mod chaos;
 mod cluster;
@@ -43,6 +44,7 @@ mod pool;
 mod pool_selection;
 mod protection_loss;
 mod remote;
+mod repo;
 mod snapshot;
 mod stale_reads;
 mod suggest;
@@ -52,6 +54,7 @@ mod terminal;
 mod tests;
 mod text_file_encoding;
 mod top;
+mod undelete;
 mod user;
 mod vm;
 mod volume;
@@ -142,6 +145,12 @@ enum CliCommand {
     /// Snapshots of disks: take, list, roll back, clone.
     #[command(subcommand, arg_required_else_help = true)]
     Snapshot(snapshot::SnapshotSubcommand),
+    /// Backups: create, list, restore, test, and jobs with a schedule.
+    #[command(subcommand, arg_required_else_help = true, after_help = backup::EXAMPLES)]
+    Backup(backup::BackupSubcommand),
+    /// Repositories for backups: directories and S3 buckets.
+    #[command(subcommand, arg_required_else_help = true, after_help = repo::EXAMPLES)]
+    Repo(repo::RepoSubcommand),
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
     User(user::UserSubcommand),
@@ -270,6 +279,8 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Pool(verb) => pool::run(&context, verb).await,
         CliCommand::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
+        CliCommand::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
+        CliCommand::Repo(verb) => Box::pin(repo::run(&context, verb)).await,
         CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,
         CliCommand::Notify(verb) => Box::pin(notify::run(&context, verb)).await,
         CliCommand::Op(verb) => op::run(&context, verb).await,

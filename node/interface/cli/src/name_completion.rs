@@ -1,4 +1,4 @@
-//! Shell completion of VM, node, pool, volume and operation names.
+//! Shell completion of VM, node, pool, volume, operation, repository and backup job names.
 //!
 //! The completion scripts call this on every Tab, so the timeout is short, and an unresponsive daemon just yields no
 //! names.
@@ -26,6 +26,8 @@ enum CompletableObjectKind {
     Pool,
     Volume,
     Operation,
+    Repository,
+    BackupJob,
 }
 
 /// Completions for the end of this command line, one per line; `None` if no object name belongs there.
@@ -53,6 +55,8 @@ async fn list_names(client: &ApiClient, kind: CompletableObjectKind) -> Result<V
         CompletableObjectKind::NodePool => client.pools().await?.into_iter().map(|pool| pool.place).collect(),
         CompletableObjectKind::Pool => client.pools().await?.into_iter().map(|pool| pool.name).collect(),
         CompletableObjectKind::Volume => client.volumes().await?.into_iter().map(|volume| volume.name).collect(),
+        CompletableObjectKind::Repository => client.repositories().await?.into_iter().map(|it| it.name).collect(),
+        CompletableObjectKind::BackupJob => client.backup_jobs().await?.into_iter().map(|job| job.name).collect(),
         CompletableObjectKind::Operation => {
             client.operations().await?.iter().map(|operation| short(&operation.id).to_owned()).collect()
         }
@@ -111,6 +115,8 @@ fn argument_kind(path: &[&str], argument: &Arg) -> Option<CompletableObjectKind>
         ("NODE:POOL", _) => Some(CompletableObjectKind::NodePool),
         ("POOL", _) => Some(CompletableObjectKind::Pool),
         ("VOLUME", _) => Some(CompletableObjectKind::Volume),
+        ("REPOSITORY", _) if verb != "add" => Some(CompletableObjectKind::Repository),
+        ("JOB", _) if !makes => Some(CompletableObjectKind::BackupJob),
         ("ID", "op") => Some(CompletableObjectKind::Operation),
         ("NAME", "vm") if argument.get_long() == Some("volume") => Some(CompletableObjectKind::Volume),
         ("NAME", _) if makes || !argument.is_positional() => None,

@@ -1,10 +1,6 @@
 //! `pollux notify`: channels that are told about problems and automatic actions.
 
-use std::{
-    fs::File,
-    io::{self, Read as _},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use pollux_api::{AddNotifyChannel, NotifyChannelView};
@@ -22,9 +18,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux notify test ops
 
 A channel is told when a problem of `pollux cluster status` begins and ends, and about each automatic action. Any node may be the sender.";
-
-/// Most bytes that are read from a password file.
-const PASSWORD_BYTES_MAX: u64 = 8_192;
 
 /// Notification commands.
 #[derive(Debug, Subcommand)]
@@ -99,22 +92,11 @@ pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<
 }
 
 fn read_password(path: &Path) -> Result<String, CliError> {
-    let refuse = |why: &dyn std::fmt::Display| {
-        CliError::usage(format!("cannot read the password from {}: {why}", path.display()))
-    };
-    let source: Box<dyn io::Read> = if path == Path::new("-") {
-        Box::new(io::stdin())
-    } else {
-        Box::new(File::open(path).map_err(|error| refuse(&error))?)
-    };
-    let mut bytes = Vec::new();
-    source.take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| refuse(&error))?;
-    let text = text_file_encoding::decode(&bytes).map_err(|error| refuse(&error.message))?;
-    text.lines()
-        .next()
-        .filter(|line| !line.is_empty())
-        .map(str::to_owned)
-        .ok_or_else(|| refuse(&"its first line is empty"))
+    let text = text_file_encoding::read_small_file(path, "the password")?;
+    let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
+    line.ok_or_else(|| {
+        CliError::usage(format!("cannot read the password from {}: its first line is empty", path.display()))
+    })
 }
 
 fn channel_table(channels: &[NotifyChannelView]) -> String {

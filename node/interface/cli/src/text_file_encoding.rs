@@ -1,6 +1,32 @@
 //! Decodes text files in the encodings that editors use.
 
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+
 use crate::exit::CliError;
+
+/// The size of a file with a password, a key or certificates, at most, in bytes.
+const SMALL_FILE_BYTES_MAX: usize = 64 << 10;
+
+/// Reads such a file, which holds `what`. `-` is standard input.
+pub(crate) fn read_small_file(path: &Path, what: &str) -> Result<String, CliError> {
+    let refuse =
+        |why: &dyn std::fmt::Display| CliError::usage(format!("cannot read {what} from {}: {why}", path.display()));
+    let source: Box<dyn io::Read> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path).map_err(|error| refuse(&error))?)
+    };
+    let mut bytes = Vec::new();
+    source.take(SMALL_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|error| refuse(&error))?;
+    if bytes.len() > SMALL_FILE_BYTES_MAX {
+        return Err(refuse(&format!("it is larger than {SMALL_FILE_BYTES_MAX} bytes")));
+    }
+    decode(&bytes).map_err(|error| refuse(&error.message))
+}
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as saved by Notepad. Strips the mark.
 ///

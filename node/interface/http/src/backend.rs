@@ -91,6 +91,14 @@ pub trait ApiBackend: Verbs {
     /// Attaches to the VM's screen over RFB until the client closes, whether or not the VM runs.
     fn screen<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
 
+    /// Serves a disk of a backup over NBD, read-only, until the client closes.
+    fn backup_disk<'a>(
+        &'a self,
+        repository: &'a str,
+        id: &'a str,
+        disk: &'a str,
+    ) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
+
     /// Receives the content of an upload, without an overall timeout.
     fn fill_upload<'a>(
         &'a self,

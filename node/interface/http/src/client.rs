@@ -20,8 +20,8 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pollux_api::{
-    AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, ListQuery, REQUEST_MS_MAX,
-    RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmSerialConsoleLog, WAIT_MS_MAX,
+    AGE_HEADER, ApiError, BACKUP_DISK_PROTOCOL, DeleteVm, DeleteVolume, ErrorCode, ErrorKind, EventsView,
+    LOG_NEXT_HEADER, ListQuery, REQUEST_MS_MAX, RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmSerialConsoleLog, WAIT_MS_MAX,
     console::{ConsoleFrame, ConsoleStartPosition, PROTOCOL},
     request_codec::segment,
 };
@@ -237,16 +237,13 @@ impl ApiClient {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
-        parse(&self.call(HttpClientRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+        self.delete_vm_with(name, &DeleteVm::default()).await
     }
 
-    /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
-    ///
-    /// # Errors
-    /// As [`Self::cluster`].
-    pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
-        let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
-        let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
+    /// The same, with its volumes or permanently.
+    pub async fn delete_vm_with(&self, name: &str, request: &DeleteVm) -> Result<VmView, ApiError> {
+        let volumes = request.volumes.as_ref().map(|names| format!("&volumes={}", segment(names))).unwrap_or_default();
+        let path = format!("/v1/vms/{}?now={}{volumes}", segment(name), request.now);
         parse(&self.call(HttpClientRequest::new(Method::DELETE, path)).await?)
     }
 
@@ -291,6 +288,12 @@ impl ApiClient {
     pub async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError> {
         let upgraded = self.attach(&format!("/v1/vms/{}/screen", segment(name)), SCREEN_PROTOCOL).await?;
         Ok(Box::new(TokioIo::new(upgraded)))
+    }
+
+    /// Connects to an NBD server for a disk of a backup.
+    pub async fn backup_disk(&self, repository: &str, id: &str, disk: &str) -> Result<Box<dyn Duplex>, ApiError> {
+        let path = format!("/v1/repositories/{}/backups/{}/disks/{}", segment(repository), segment(id), segment(disk));
+        Ok(Box::new(TokioIo::new(self.attach(&path, BACKUP_DISK_PROTOCOL).await?)))
     }
 
     async fn attach(&self, path: &str, protocol: &str) -> Result<Upgraded, ApiError> {

@@ -46,16 +46,26 @@ pub(crate) enum ApiCallSemantics {
     Create,
     /// A write that takes effect after the response.
     Start,
-    /// Like [`Self::Create`], with time to clone volumes.
-    Clone,
-    /// Like [`Self::Write`], with time to clone volumes.
-    Restore,
+    /// Like [`Self::Create`], with time to clone volumes or to use a backup repository.
+    SlowCreate,
+    /// Like [`Self::Write`], with that time.
+    SlowWrite,
+    /// Like [`Self::Query`], with that time.
+    SlowQuery,
 }
 
 impl ApiCallSemantics {
     /// The time that it may take beyond [`REQUEST_MS_MAX`].
     pub(crate) const fn extra_time(self) -> Duration {
-        Duration::from_millis(if matches!(self, Self::Clone | Self::Restore) { CLONE_MS_MAX } else { 0 })
+        Duration::from_millis(if matches!(self, Self::SlowCreate | Self::SlowWrite | Self::SlowQuery) {
+            CLONE_MS_MAX
+        } else {
+            0
+        })
+    }
+
+    fn time_limit(self) -> Duration {
+        Duration::from_millis(REQUEST_MS_MAX) + self.extra_time()
     }
 
     /// True if it takes a [`ReadQuery`].
@@ -130,11 +140,13 @@ impl ApiRequestContext {
                 self.with_age(query, self.respond_if_changed(query, fetch).await)
             }
             ApiCallSemantics::LocalWatch => self.respond_if_changed(self.query()?, call).await,
-            ApiCallSemantics::Query => json_response(StatusCode::OK, read(call()).await?),
-            ApiCallSemantics::Write | ApiCallSemantics::Restore => {
+            ApiCallSemantics::Query | ApiCallSemantics::SlowQuery => {
+                json_response(StatusCode::OK, read_within(kind.time_limit(), call()).await?)
+            }
+            ApiCallSemantics::Write | ApiCallSemantics::SlowWrite => {
                 json_response(StatusCode::OK, write(kind, call()).await?)
             }
-            ApiCallSemantics::Create | ApiCallSemantics::Clone => {
+            ApiCallSemantics::Create | ApiCallSemantics::SlowCreate => {
                 json_response(StatusCode::CREATED, write(kind, call()).await?)
             }
             ApiCallSemantics::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
@@ -203,8 +215,12 @@ impl ApiRequestContext {
 
 /// Runs a read with a timeout.
 pub async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-    time::timeout(Duration::from_millis(REQUEST_MS_MAX), work).await.unwrap_or_else(|_| {
-        Err(ApiError::new(ErrorCode::Timeout, format!("no response within {} s", REQUEST_MS_MAX / 1000))
+    read_within(ApiCallSemantics::Read.time_limit(), work).await
+}
+
+async fn read_within<T>(limit: Duration, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    time::timeout(limit, work).await.unwrap_or_else(|_| {
+        Err(ApiError::new(ErrorCode::Timeout, format!("no response within {} s", limit.as_secs()))
             .todo("see `pollux cluster status` for the cause"))
     })
 }
@@ -214,7 +230,7 @@ pub(crate) async fn write<T>(
     kind: ApiCallSemantics,
     work: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
-    let limit = Duration::from_millis(REQUEST_MS_MAX) + kind.extra_time();
+    let limit = kind.time_limit();
     time::timeout(limit, work).await.unwrap_or_else(|_| {
         Err(ApiError::unknown(format!(
             "no response within {} s: the change may or may not have happened",

@@ -104,10 +104,54 @@ macro_rules! verbs {
             "Snapshots."
             Snapshots {
                 Viewer LocalRead GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
-                Operator Clone POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
+                Operator SlowCreate POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
                 Admin Write POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
-                Admin Restore POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Roll a stopped VM's volumes back to a snapshot";
-                Operator Clone POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> SnapshotCloneResultView, "Create a VM or volume from a snapshot";
+                Admin SlowWrite POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Roll a stopped VM's volumes back to a snapshot";
+                Operator SlowCreate POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> SnapshotCloneResultView, "Create a VM or volume from a snapshot";
+            }
+
+            "Backup repositories."
+            Repositories {
+                Viewer Read GET "/v1/repositories" repositories() -> Vec<RepositoryView>, "All backup repositories";
+                Admin SlowCreate POST "/v1/repositories" add_repository(): AddRepository -> RepositoryCheckView, "Create a repository, or add an existing one with its recovery key";
+                Admin SlowWrite POST "/v1/repositories/{name}/set" set_repository(name): SetRepository -> RepositoryCheckView, "Change the settings of a repository";
+                Admin Write POST "/v1/repositories/{name}/remove" remove_repository(name): RemoveRepository -> RepositoryView, "Remove a repository from the cluster; its backups stay";
+                Admin Write POST "/v1/repositories/{name}/key" recovery_sheet(name) -> RecoverySheetView, "The recovery key of a repository";
+                Admin Write POST "/v1/repositories/{name}/confirm" confirm_repository_key(name): ConfirmRepositoryKey -> RepositoryView, "Confirm a copy of the recovery key";
+                Operator SlowQuery POST "/v1/repositories/{name}/check" check_repository(name) -> RepositoryCheckView, "Open a repository from every host";
+                Admin Start POST "/v1/repositories/{name}/prune" prune_repository(name) -> BackupTaskView, "Free the space of deleted backups";
+                Operator Start POST "/v1/repositories/{name}/verify" verify_repository(name): VerifyRepository -> BackupTaskView, "Look for damage in a repository";
+            }
+
+            "Backups, restores and their tasks."
+            Backups {
+                Operator Start POST "/v1/backups" create_backup(): CreateBackup -> BackupTaskView, "Back up a VM";
+                Viewer SlowQuery GET "/v1/repositories/{name}/backups" backups(name) -> Vec<BackupView>, "All backups in a repository, oldest first";
+                Viewer SlowQuery GET "/v1/repositories/{name}/vms/{vm}/backups" vm_backups(name, vm) -> Vec<BackupView>, "The backups of one VM, oldest first";
+                Viewer SlowQuery GET "/v1/repositories/{name}/backups/{id}" backup(name, id) -> BackupDetailView, "One backup, with its definition and disks";
+                Admin SlowWrite DELETE "/v1/repositories/{name}/backups/{id}" delete_backup(name, id) -> BackupView, "Delete a backup";
+                Operator SlowCreate POST "/v1/repositories/{name}/backups/{id}/restore" restore_backup(name, id): RestoreBackup -> RestoredVmView, "Create a VM from a backup";
+                Operator SlowCreate POST "/v1/repositories/{name}/backups/{id}/prove" prove_backup(name, id): ProveBackup -> BackupTaskView, "Test the restore of a backup";
+                Viewer Read GET "/v1/backup-tasks" backup_tasks() -> Vec<BackupTaskView>, "Pending backup tasks, and the latest results";
+                Viewer Watch GET "/v1/backup-tasks/{id}" backup_task/backup_task_after(id) -> BackupTaskView, "One backup task";
+                Operator Write POST "/v1/backup-tasks/{id}/cancel" cancel_backup_task(id) -> BackupTaskView, "Cancel a backup task";
+            }
+
+            "Backup jobs. Their retention policies delete backups, so only admins change them."
+            BackupJobs {
+                Viewer LocalRead GET "/v1/backup-jobs" backup_jobs() -> Vec<BackupJobView>, "All backup jobs";
+                Admin Create POST "/v1/backup-jobs" create_backup_job(): CreateBackupJob -> BackupJobView, "Create a backup job";
+                Admin Write POST "/v1/backup-jobs/{name}/set" set_backup_job(name): SetBackupJob -> BackupJobView, "Change a backup job";
+                Admin Start POST "/v1/backup-jobs/{name}/run" run_backup_job(name) -> BackupJobView, "Run a backup job now";
+                Admin Write DELETE "/v1/backup-jobs/{name}" delete_backup_job(name) -> BackupJobView, "Delete a backup job; its backups stay";
+            }
+
+            "Deleted VMs and volumes."
+            RecycleBin {
+                Viewer Read GET "/v1/deleted" deleted() -> RecycleBinView, "The VMs and volumes that can be undeleted";
+                Admin Write POST "/v1/deleted/vms/{name}/undelete" undelete_vm(name): Undelete -> VmView, "Undelete a VM with its volumes";
+                Admin Write POST "/v1/deleted/volumes/{name}/undelete" undelete_volume(name): Undelete -> VolumeView, "Undelete a volume";
+                Admin Write DELETE "/v1/deleted/volumes/{name}" purge_volume(name) -> RecycleBinView, "Purge the deleted volumes of this name";
             }
 
             "CPU, memory, disk and network usage."
@@ -152,17 +196,20 @@ pub(crate) use verbs;
 /// The types that expansions of the table need.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
-        AbortChaosRequest, AcceptStaleReplicaRequest, AddNodeLink, AddNotifyChannel, AddPool, AddReplica, AddUser,
-        AllowFaults, ApplyVm, AttachVolume, BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterSettingsView,
-        ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume,
-        FailoverDrillRequest, FaultForecast, FaultView, GrowVm, GrowVolume, HealingView, ImportExportJobView, ImportVm,
-        ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
-        LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
-        PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest,
-        RemoteAccessView, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, ResourceUsageSample, RestartVm,
-        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetUserRole, SetVm, SetVmAffinity,
-        SetVmProtectionRequest, SetVolume, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm,
-        TakeBack, UploadedFileView, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
-        VolumeView,
+        AbortChaosRequest, AcceptStaleReplicaRequest, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
+        AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
+        BackupView, BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterSettingsView, ClusterView,
+        ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan,
+        EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVm, GrowVolume, HealingView,
+        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
+        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
+        NotifyChannelView, OperationView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight,
+        PreflightView, ProveBackup, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView,
+        RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView, RepositoryView,
+        ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, SetBackupJob,
+        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetRepository, SetUserRole, SetVm,
+        SetVmAffinity, SetVmProtectionRequest, SetVolume, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm,
+        StopVm, TakeBack, Undelete, UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository,
+        VerifyVolume, VmDefinition, VmPlan, VmView, VolumeView,
     };
 }

@@ -32,7 +32,8 @@ pub mod server;
 mod unix_socket_listener;
 
 pub use backend::{
-    ApiBackend, Changes, Chaos, Cluster, Hosts, Notifications, ResourceUsage, Snapshots, Storage, Users, Verbs,
+    ApiBackend, BackupJobs, Backups, Changes, Chaos, Cluster, Hosts, Notifications, RecycleBin, Repositories,
+    ResourceUsage, Snapshots, Storage, Users, Verbs,
 };
 pub use dispatch::{ErrorResponse, HandlerResult, blocking, read};
 pub use routes::{documented_routes, openapi_document, required_roles, table};

@@ -11,8 +11,8 @@ use axum::{
 };
 use futures::StreamExt;
 use pollux_api::{
-    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery, EventsView,
-    LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
+    ApiError, BACKUP_DISK_PROTOCOL, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery,
+    EventsView, LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
     console::PROTOCOL,
     request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
@@ -122,6 +122,13 @@ const SPECIAL_ROUTES: &[ApiRoute] = &[
         summary: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
         response: ApiResponseFormat::Console,
         ..ApiRoute::new("GET", "/v1/vms/{name}/screen", UserRole::Operator, || get(screen))
+    },
+    ApiRoute {
+        summary: "Open a disk of a backup for an NBD client, read-only; needs `Upgrade: nbd`, or a WebSocket",
+        response: ApiResponseFormat::Console,
+        ..ApiRoute::new("GET", "/v1/repositories/{name}/backups/{id}/disks/{disk}", UserRole::Admin, || {
+            get(backup_disk)
+        })
     },
     ApiRoute {
         summary: "Send the content of an upload",
@@ -286,6 +293,16 @@ async fn console(
 async fn screen(State(context): ServerState, Path(name): Path<String>, request: Request) -> HandlerResult {
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
+}
+
+async fn backup_disk(
+    State(context): ServerState,
+    Path((repository, id, disk)): Path<(String, String, String)>,
+    request: Request,
+) -> HandlerResult {
+    let backend = Arc::clone(&context.backend);
+    attach(context, request, ("backup's disk", BACKUP_DISK_PROTOCOL), backend.backup_disk(&repository, &id, &disk))
+        .await
 }
 
 async fn no_such_path(request: Request) -> ErrorResponse {

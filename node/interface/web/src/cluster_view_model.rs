@@ -3,8 +3,8 @@
 use std::ops::Deref;
 
 use pollux_api::{
-    ClusterView, EventView, HttpsEndpointView, NodeHealthView, NodeView, OperationView, PoolView, Protection,
-    SnapshotView, UsageView, UserRole, UserView, VmView, VolumeView,
+    BackupJobView, ClusterView, EventView, HttpsEndpointView, NodeHealthView, NodeView, OperationView, PoolView,
+    Protection, SnapshotView, UsageView, UserRole, UserView, VmView, VolumeView,
 };
 
 use crate::paging::PageQuery;
@@ -26,6 +26,8 @@ pub struct ClusterOverview {
     pub volumes: Vec<VolumeView>,
     /// All snapshots.
     pub snapshots: Vec<SnapshotView>,
+    /// All backup jobs.
+    pub backup_jobs: Vec<BackupJobView>,
     /// Running and recent operations.
     pub operations: Vec<OperationView>,
     /// The latest usage.

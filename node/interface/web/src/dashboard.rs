@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
-use pollux_api::UserRole;
+use pollux_api::{BackupJobView, UserRole};
+use pollux_display::{backup, units::age};
 
 use crate::{
     actions,
@@ -12,7 +13,7 @@ use crate::{
     paging::{PAGE_ROWS, excerpt},
     tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
-    widgets::{count, problems, section, vm_link},
+    widgets::{StatusSeverity, badge, count, problems, section, table, vm_link},
 };
 
 /// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
@@ -50,6 +51,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (tables::pending_healing(&ctx, |_| true))
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
         (section("vms", "Virtual machines", &new_vm, &tables::vms(ctx, &vms, none)))
+        (backup_jobs(&ctx))
         (busiest(&ctx))
         (tables::last_events(ctx))
     }
@@ -67,6 +69,28 @@ pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
         (ctx.query.search_box("Search events", &found))
         (section("events", "Newest first", &html! { code { "pollux events" } }, &list))
     }
+}
+
+fn backup_jobs(overview: &ClusterOverview) -> Markup {
+    let row = |job: &BackupJobView| {
+        let severity = match (job.failed.is_empty() && job.overdue.is_empty(), job.paused, job.pending) {
+            (false, ..) => StatusSeverity::Bad,
+            (true, true, _) => StatusSeverity::Off,
+            (true, false, 0) => StatusSeverity::Good,
+            (true, false, _) => StatusSeverity::Busy,
+        };
+        let cells = [
+            html! { (job.name) small { (backup::job_vms(job)) " to " (job.repository) } },
+            badge(severity, &backup::job_state(job)),
+            html! { (backup::job_schedule(job)) small { "keep " (job.keep) } },
+            html! { @if let Some(time) = job.last_success { (age(overview.now, time)) " ago" } @else { "never" } },
+            html! { @if let Some(time) = job.next_run { "in " (age(time, overview.now)) } },
+        ];
+        (format!("backup-job-{}", job.name), cells)
+    };
+    let jobs =
+        table(["Name", "State", "Schedule", "Last backup", "Next run"], overview.backup_jobs.iter().map(row), "");
+    html! { @if !overview.backup_jobs.is_empty() { (section("backups", "Backup jobs", &html! { code { "pollux backup tasks" } }, &jobs)) } }
 }
 
 fn busiest(overview: &ClusterOverview) -> Markup {

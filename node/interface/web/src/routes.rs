@@ -189,12 +189,13 @@ impl OverviewCache {
     /// It needs no quorum; the cluster's view has the age.
     async fn read_all(&self) -> Result<ClusterOverview, ApiError> {
         let (backend, all) = (&self.backend, ListQuery::default());
-        let (cluster, vms, pools, volumes, snapshots, operations, usage, access) = tokio::try_join!(
+        let (cluster, vms, pools, volumes, snapshots, backup_jobs, operations, usage, access) = tokio::try_join!(
             backend.cluster(),
             backend.vms(&all),
             backend.pools(),
             backend.volumes(&all),
             backend.snapshots(),
+            backend.backup_jobs(),
             backend.operations(),
             backend.usage(),
             backend.access(),
@@ -202,6 +203,18 @@ impl OverviewCache {
         let seconds =
             cluster.nodes.len().div_ceil(NODES_PER_S).max((vms.len() + volumes.len()).div_ceil(OBJECTS_PER_S));
         let (now, ttl_ms, ports) = (now_ms(), seconds.max(1) as u64 * 1_000, access.ports);
-        Ok(ClusterOverview { now, ttl_ms, cluster, vms, pools, volumes, snapshots, operations, usage, ports })
+        Ok(ClusterOverview {
+            now,
+            ttl_ms,
+            cluster,
+            vms,
+            pools,
+            volumes,
+            snapshots,
+            backup_jobs,
+            operations,
+            usage,
+            ports,
+        })
     }
 }

@@ -44,6 +44,7 @@ fn healthy() -> ClusterOverview {
         comparison: None,
     };
     ClusterOverview {
+        backup_jobs: Vec::new(),
         now: 0,
         ttl_ms: 1_000,
         cluster,

@@ -93,6 +93,10 @@ fn about(vm: &VmView, now: u64) -> Markup {
         ("Protection", if is_protected { protection(vm, now) } else { "none: it stops if its host dies".into() }),
         ("Overhead", vm.secondary.as_ref().and_then(|it| it.cost.as_ref()).map(lockstep_overhead).unwrap_or_default()),
         ("Unprotected", vm.unprotected.filter(|_| is_protected).map(unprotected).unwrap_or_default()),
+        (
+            "Last backup",
+            vm.last_backup.map(|time| format!("{} ago", pollux_display::units::age(now, time))).unwrap_or_default(),
+        ),
     ])
 }
 

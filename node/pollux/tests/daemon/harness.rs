@@ -293,6 +293,10 @@ pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
     DaemonRunConfig {
         ioeventfd: None,
         direct_io: false,
+        backup_worker: pollux_daemon::WorkerProgram {
+            path: env!("CARGO_BIN_EXE_pollux").into(),
+            memory_bytes: 1 << 30,
+        },
         dir,
         socket,
         qemu: PathBuf::new(),

@@ -4,6 +4,10 @@
 //! starts in a second, and a failing host or an uncooperative guest is just a flag.
 
 mod api;
+mod backup_faults;
+mod backup_jobs;
+mod backup_s3;
+mod backups;
 mod bad_input;
 mod balance;
 mod cli;
@@ -28,6 +32,7 @@ mod readdress;
 mod rebuild;
 mod stale_reads;
 mod storage;
+mod undelete;
 mod usability;
 mod users;
 mod vm_create;

@@ -18,7 +18,9 @@ fn volumes_flag_deletes_vm_and_volumes() {
     // A volume attached after the user's confirmation is not deleted.
     let client = cluster.client("n1");
     let seen = ["root".to_owned()];
-    let refused = cluster.block_on(client.delete_vm_and_volumes("web", &seen)).unwrap_err();
+    let refused = cluster
+        .block_on(client.delete_vm_with("web", &pollux_api::DeleteVm { volumes: Some(seen.join(",")), now: false }))
+        .unwrap_err();
     assert!(refused.kind == ErrorKind::Conflict && refused.message.contains("web-firmware"), "{refused:?}");
     assert_eq!(cluster.names("volume list"), ["data", "root", "web-firmware"]);
 

@@ -71,6 +71,27 @@ impl VolumeChunkSet {
         Some(start..end.min(start + max_bytes.max(DIRTY_CHUNK_BYTES)))
     }
 
+    /// All runs of chunks, as for [`Self::next_run`].
+    pub fn runs(&self, max_bytes: u64) -> impl Iterator<Item = Range<u64>> + '_ {
+        core::iter::successors(self.next_run(0, max_bytes), move |last| self.next_run(last.end, max_bytes))
+    }
+
+    /// The smallest superset that consists of whole units of `unit_bytes`.
+    #[must_use]
+    pub fn aligned(&self, unit_bytes: u64) -> Self {
+        let mut all = Self::default();
+        for run in self.runs(1 << 62) {
+            all.insert(&(run.start - run.start % unit_bytes..run.end.next_multiple_of(unit_bytes)));
+        }
+        all
+    }
+
+    /// The chunks that are not in `other`.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        Self(&self.0 - &other.0)
+    }
+
     /// Adds another set.
     pub fn union(&mut self, other: &Self) {
         self.0 |= &other.0;
@@ -189,6 +210,14 @@ impl ExtentSet {
     #[must_use]
     pub fn contains(&self, extent: u32) -> bool {
         self.0.contains(extent)
+    }
+}
+
+impl FromIterator<Range<u64>> for VolumeChunkSet {
+    fn from_iter<I: IntoIterator<Item = Range<u64>>>(ranges: I) -> Self {
+        let mut chunks = Self::default();
+        ranges.into_iter().for_each(|range| chunks.insert(&range));
+        chunks
     }
 }
 

@@ -26,6 +26,9 @@ mod incarnations;
 mod local_pools;
 mod pool_name_locks;
 mod reconcile;
+mod recycle_bin;
+mod restore;
+mod scratch;
 mod scrub;
 mod session_admission;
 mod storage_migration;
@@ -74,6 +77,7 @@ pub use block_device_pools::PoolDeviceError;
 pub use clones::ReplicaCloneError;
 pub use idle_volume_hold::{HeldIdleVolume, VolumeHoldError};
 pub use local_pools::PoolOpenError;
+pub use restore::RestoreSource;
 pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
 pub use usage::{PoolCapacity, PoolUsage};
 pub use verify_replicas::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
@@ -115,6 +119,7 @@ struct NodeStorageInner {
     /// Volumes that this node holds to copy or compare their replicas.
     maintained: Mutex<BTreeSet<VolumeId>>,
     bulk: Arc<BandwidthBudget>,
+    backups: Arc<dyn RestoreSource>,
     /// Space that replicas share with each other, by pool.
     shared: Mutex<HashMap<PoolId, ReflinkSharedSpace>>,
     pins: Mutex<clones::SnapshotPins>,
@@ -145,6 +150,8 @@ pub struct StorageDeps {
     pub mounts: PathBuf,
     /// The bandwidth for copying, shared with all other bulk work.
     pub bulk: Arc<BandwidthBudget>,
+    /// The data for volumes that are being restored.
+    pub backups: Arc<dyn RestoreSource>,
     /// Speed and frequency of scrubs.
     pub scrub: ScrubSettings,
     /// Replicas bypass the host's page cache.
@@ -170,7 +177,8 @@ impl NodeStorage {
     /// Starts reconciling this node's pools. The applied state must be current.
     #[must_use]
     pub fn start(deps: StorageDeps) -> Self {
-        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, scrub, direct_io, wall } = deps;
+        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, backups, scrub, direct_io, wall } =
+            deps;
         let inner = NodeStorageInner {
             me,
             pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts)),
@@ -184,6 +192,7 @@ impl NodeStorage {
             in_use: Mutex::default(),
             maintained: Mutex::default(),
             bulk,
+            backups,
             shared: Mutex::default(),
             pins: Mutex::default(),
             compare_locks: ReplicaCompareLocks::default(),
@@ -196,6 +205,7 @@ impl NodeStorage {
         let volumes = Self(Arc::new(inner));
         volumes.spawn(volumes.clone().reconcile());
         volumes.spawn(volumes.clone().follow_state());
+        volumes.spawn(volumes.clone().purge_for_space());
         volumes.spawn(release_idle_buffers());
         volumes
     }
@@ -215,9 +225,22 @@ impl NodeStorage {
     }
 
     /// A volume that is in use here.
-    fn handle(&self, volume: VolumeId) -> Option<VolumeHandle> {
+    #[must_use]
+    pub fn handle(&self, volume: VolumeId) -> Option<VolumeHandle> {
         let in_use = self.0.in_use.lock();
         in_use.get(&volume).filter(|handle| handle.is_in_use()).cloned()
+    }
+
+    /// This incarnation of this node's daemon.
+    #[must_use]
+    pub fn owner(&self) -> Owner {
+        self.0.me
+    }
+
+    /// The bandwidth for copying, which all bulk work of this node shares.
+    #[must_use]
+    pub fn bulk_bandwidth(&self) -> &BandwidthBudget {
+        &self.0.bulk
     }
 
     /// Closes all replicas and waits until they are closed. Call this after the VMs have ended.
@@ -243,14 +266,14 @@ impl NodeStorage {
 
     /// Injects a fault into this node's pools until a deadline. Returns the number of pools.
     pub fn inject_fault(&self, fault: InjectedIoFault, until: Instant) -> usize {
-        let pools = self.0.pools.open_pools();
+        let pools = self.0.pools.open_pools(|_| true);
         pools.iter().for_each(|pool| pool.faults().inject(fault, until));
         pools.len()
     }
 
     /// Ends the injected fault early.
     pub fn clear_fault(&self) {
-        self.0.pools.open_pools().iter().for_each(|pool| pool.faults().clear());
+        self.0.pools.open_pools(|_| true).iter().for_each(|pool| pool.faults().clear());
     }
 
     fn state(&self) -> Arc<ClusterState> {
@@ -315,7 +338,7 @@ impl NodeStorage {
         let epoch = info.and_then(|info| info.epoch);
         let mut authorities =
             info.map_or_else(|| vec![it.authority], |info| storage_migration::rollback_candidates(it, &prefer, info));
-        let (started, handle) = loop {
+        let (mut started, handle) = loop {
             let Some(authority) = authorities.first().copied() else {
                 let reason = "it does not have the last lockstep epoch of its guest";
                 let reason = it.set.iter().map(|replica| (*replica, reason.to_owned())).collect();
@@ -334,9 +357,15 @@ impl NodeStorage {
                 Err(error) => return Err(error),
             }
         };
+        if !self.resume_restore(id, &mut started, &handle) {
+            return Err(VolumeStartError::Deleted(it.name.clone()));
+        }
         let mut in_use = self.0.in_use.lock();
         in_use.retain(|_, handle| handle.is_in_use());
-        in_use.insert(id, handle.clone());
+        // A hold that was slow to open may have lost the volume to a VM meanwhile.
+        if in_use.get(&id).is_none_or(|newer| newer.generation() <= generation) {
+            in_use.insert(id, handle.clone());
+        }
         drop(in_use);
         self.spawn(self.clone().drive_migration(id, generation, handle.clone()));
         self.spawn(self.clone().scrub(id, generation, handle.clone()));

@@ -290,13 +290,13 @@ impl LocalPools {
         Err(error)
     }
 
-    /// The pools that are open.
-    pub(super) fn open_pools(&self) -> Vec<Pool> {
+    /// The pools that are open, among these.
+    pub(super) fn open_pools(&self, among: impl Fn(PoolId) -> bool) -> Vec<Pool> {
         let open = |known: &PoolNameAndOpenState| match &known.state {
             PoolOpenState::Ready { pool, .. } => Some(pool.clone()),
             PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
         };
-        self.all.lock().values().filter_map(open).collect()
+        self.all.lock().iter().filter(|(id, _)| among(**id)).filter_map(|(_, known)| open(known)).collect()
     }
 
     /// Records the result of an attempt to open a pool that began at `began`.

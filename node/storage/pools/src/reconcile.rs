@@ -9,6 +9,7 @@ use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
     changes::Baseline,
     id::{PoolId, ReplicaId, VolumeId},
+    recycle_bin::RecycleBin,
     volume::Volume,
 };
 use pollux_volume::LocalReplicaOpenParams;
@@ -72,7 +73,7 @@ impl NodeStorage {
     pub(super) async fn reconcile(self) {
         let (mut applied, mut opened) = (self.0.consensus.watch(), self.0.pools.watch());
         let (reported, mut baseline, mut pools) = (ReportedFailures::default(), Baseline::default(), BTreeSet::new());
-        let (mut check_all, mut retry_at) = (true, None::<Instant>);
+        let (mut check_all, mut retry_at, mut recycle_bin) = (true, None::<Instant>, RecycleBin::default());
         // Cloning may take minutes, so each clone has a task of its own.
         let (mut cloning, mut clones) = (BTreeSet::new(), tokio::task::JoinSet::new());
         loop {
@@ -82,7 +83,9 @@ impl NodeStorage {
                 let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node).map(|pool| pool.id);
                 check_all |= std::mem::replace(&mut pools, ours.collect()) != pools;
             }
-            let (changed, has_removed) = local_changes(&state, &baseline, &pools);
+            let (changed, mut has_removed) = local_changes(&state, &baseline, &pools);
+            has_removed |= state.recycle_bin.has_lost_replicas_since(&recycle_bin, &pools);
+            recycle_bin = state.recycle_bin.clone();
             baseline = state.baseline();
             check_all |= retry_at.is_some() && (has_removed || !changed.is_empty());
             let volumes = if check_all { state.volumes_on(self.0.me.node).collect() } else { changed };
@@ -226,10 +229,13 @@ impl NodeStorage {
     async fn remove_unwanted(&self, state: &Arc<ClusterState>) -> bool {
         let mut converged = true;
         let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
-        for pool in ours {
+        // A pool that was just removed may have held deleted volumes.
+        let removed = self.0.pools.open_pools(|pool| !state.pools.contains_key(&pool));
+        let pools: Vec<_> = ours.map(|pool| self.0.pools.try_get(pool)).chain(removed.into_iter().map(Ok)).collect();
+        for pool in pools {
             // The pool may still be opening, or its fault was reported for its replicas. Superfluous replicas are
             // looked for later.
-            let Ok(pool) = self.0.pools.try_get(pool) else {
+            let Ok(pool) = pool else {
                 converged = false;
                 continue;
             };
@@ -245,7 +251,8 @@ impl NodeStorage {
             };
             for name in found.into_iter().map(|found| found.name) {
                 let Some(replica) = parse_replica_name(&name) else { continue };
-                if state.volume_of_replica(replica).is_some() || !state.has_issued(replica) {
+                let is_wanted = state.volume_of_replica(replica).is_some() || state.recycle_bin.has_replica(replica);
+                if is_wanted || !state.has_issued(replica) {
                     continue;
                 }
                 self.0.registry.end_session(replica, "the replica was removed").await;

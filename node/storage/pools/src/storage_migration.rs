@@ -23,6 +23,8 @@ use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 2_000;
+/// The usual limit for the time between the creation of a restored volume and that of its VM, in milliseconds.
+const RESTORE_VM_MS_MAX: u64 = 10_000;
 /// Time without progress after which a copy is cancelled if a drain waits for it.
 const STALLED_AFTER: Duration = Duration::from_mins(5);
 
@@ -154,7 +156,7 @@ fn copied_bytes(handle: &VolumeHandle, to: ReplicaId) -> u64 {
     handle.status().borrow().replicas.iter().find(|it| it.id == to).map_or(0, |it| it.copied)
 }
 
-/// True if the volume needs a writer at `now`: to resync a replica, compare replicas, or end a migration.
+/// True if the volume needs a writer at `now`: to resync a replica, compare replicas, end a migration or restore data.
 fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
     let outside = volume.replicas.iter().any(|(id, replica)| replica.is_healthy() && !volume.set.contains(id));
     let migrating = match volume.migration_stage() {
@@ -164,7 +166,10 @@ fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
         }
         Some(StorageMigrationStage::Copying) | None => false,
     };
-    (outside || migrating) && !volume.incomplete
+    // Its VM is created a moment later, which would end the hold.
+    let is_placed = volume.user.is_some() || now.abs_diff(volume.created) > RESTORE_VM_MS_MAX;
+    let restoring = is_placed && volume.restore.as_ref().is_some_and(|restore| restore.test.is_none());
+    (outside || migrating || restoring) && !volume.incomplete
 }
 
 impl NodeStorage {

@@ -53,7 +53,7 @@ pub struct PoolUsage {
 pub struct PoolCapacity {
     /// Size of its file system, in bytes.
     pub size: u64,
-    /// Free space, in bytes.
+    /// Free space, in bytes. That of deleted volumes counts, since they are purged when it is needed.
     pub free: u64,
     /// Space that replicas occupy, in bytes. What they share counts once.
     pub used: u64,
@@ -103,7 +103,10 @@ impl NodeStorage {
     async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, PoolOperationError> {
         let (this, id) = (self.clone(), pool.id);
         let is_clone_here = |replica: &pollux_state::volume::Replica| replica.pool == id && replica.copies.is_some();
-        let has_clones = self.state().volumes_in(id).any(|volume| volume.replicas.values().any(is_clone_here));
+        let state = self.state();
+        let mut volumes = state.volumes_in(id).chain(state.recycle_bin.volumes_in(id).map(|deleted| &deleted.object));
+        let has_clones = volumes.any(|volume| volume.replicas.values().any(is_clone_here));
+        drop(volumes);
         let is_expected = |it: &pollux_state::volume::Replica| it.pool == id && it.is_healthy();
         let expected: Vec<ReplicaId> = self
             .state()
@@ -112,7 +115,7 @@ impl NodeStorage {
             .filter(|(_, it)| is_expected(it))
             .map(|(id, _)| *id)
             .collect();
-        let name = pool.name.clone();
+        let (name, deleted) = (pool.name.clone(), self.state().recycle_bin.clone());
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
         let permit = QUERY_PERMITS.acquire().await?;
         let query = tokio::task::spawn_blocking(move || {
@@ -128,17 +131,26 @@ impl NodeStorage {
                 return Err(Arc::new(PoolOpenError::Unmarked { path: pool.path().to_owned(), name }).into());
             }
             let mut used = found.iter().map(|found| found.allocated).fold(0, u64::saturating_add);
+            let is_deleted =
+                |it: &&ReplicaFileInfo| super::parse_replica_name(&it.name).is_some_and(|id| deleted.has_replica(id));
+            let mut reclaimable =
+                found.iter().filter(is_deleted).map(|found| found.allocated).fold(0, u64::saturating_add);
             if has_clones {
                 // The file system's figure is an upper bound, and the only one available for a large pool.
-                let double_counted = this.double_counted_bytes(id, &pool, &found).unwrap_or_default();
-                used = used.saturating_sub(double_counted).min(usage.capacity.saturating_sub(usage.free));
+                let double_counted = this.double_counted_bytes(id, &pool, &found);
+                used = used
+                    .saturating_sub(double_counted.unwrap_or_default())
+                    .min(usage.capacity.saturating_sub(usage.free));
+                // Purging frees no shared blocks.
+                reclaimable = reclaimable.saturating_sub(double_counted.unwrap_or(u64::MAX));
             }
+            let reclaimable = reclaimable.min(used);
             let replicas =
                 found.iter().filter_map(|found| Some((super::parse_replica_name(&found.name)?, found.allocated)));
             Ok(PoolCapacity {
                 size: usage.capacity,
-                free: usage.free,
-                used,
+                free: usage.free.saturating_add(reclaimable).min(usage.capacity),
+                used: used - reclaimable,
                 in_memory: usage.in_memory,
                 shares: usage.reflinks,
                 file_max: Some(usage.file_max),

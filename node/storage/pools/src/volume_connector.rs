@@ -123,14 +123,17 @@ impl NodeStorage {
 
     /// The same, with the position in the log.
     pub(super) async fn commit(&self, command: Command) -> pollux_state::command::AppliedEntry {
-        let proposal = Proposal {
+        self.0.consensus.propose_until_applied(self.proposal(command)).await
+    }
+
+    pub(super) fn proposal(&self, command: Command) -> Proposal {
+        Proposal {
             user: None,
             trigger: None,
             id: self.0.minter.next_id(),
             by: self.0.me.node,
             at: self.0.wall.now(),
             command,
-        };
-        self.0.consensus.propose_until_applied(proposal).await
+        }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     catalog::Backup,
     chunk_map::{ChunkMap, ZEROS},
     error::RepositoryError,
-    layout::BackupContents,
+    layout::{BackupContents, DEFINITION},
     repository::Repository,
 };
 
@@ -47,7 +47,15 @@ impl BackupReader {
     /// # Errors
     /// As for [`Repository::open_backup`].
     pub fn definition(&self) -> Result<Bytes, RepositoryError> {
-        self.blobs.read_one(BlobType::Data, self.contents.definition)
+        self.file(DEFINITION)?.ok_or(RepositoryError::UnknownLayout("it has no VM definition"))
+    }
+
+    /// A file from [`crate::BackupWriter::add_file`].
+    ///
+    /// # Errors
+    /// As for [`Repository::open_backup`].
+    pub fn file(&self, name: &str) -> Result<Option<Bytes>, RepositoryError> {
+        self.contents.files.get(name).map(|(id, _)| self.blobs.read_one(BlobType::Data, *id)).transpose()
     }
 
     /// The name of each disk, and its size in bytes.

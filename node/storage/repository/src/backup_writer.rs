@@ -1,6 +1,6 @@
 //! Makes a backup from the chunks that have changed since an earlier one.
 //!
-//! Chunks may come in any order, repeatedly and from several threads, so that a running VM can be copied in rounds. The
+//! Chunks may come in any order, repeatedly and from several threads. The
 //! backup appears with its snapshot file, which is written last, and only if every chunk is in the repository.
 
 use std::{
@@ -32,6 +32,7 @@ pub struct BackupWriter {
     index_files: BTreeSet<Id>,
     packs: PackWriter,
     disks: BTreeMap<String, Mutex<ChunkMap>>,
+    files: BTreeMap<String, (Id, u64)>,
     lock: RepositoryLock,
 }
 
@@ -52,7 +53,8 @@ impl Repository {
         let lock = self.lock(LockMode::Shared)?;
         let mut index_files = BTreeSet::new();
         let blobs = load_index(self, &mut index_files)?;
-        Ok(BackupWriter { blobs, index_files, packs: PackWriter::new(self), disks: BTreeMap::new(), lock })
+        let (packs, disks, files) = (PackWriter::new(self), BTreeMap::new(), BTreeMap::new());
+        Ok(BackupWriter { blobs, index_files, packs, disks, files, lock })
     }
 }
 
@@ -122,6 +124,18 @@ impl BackupWriter {
         Ok(DiskWriter { backup: self, name, map })
     }
 
+    /// Adds a small file beside the definition.
+    ///
+    /// # Errors
+    /// [`RepositoryError::DefinitionTooLarge`], or a failure of the storage.
+    pub fn add_file(&mut self, name: &'static str, content: &[u8]) -> Result<(), RepositoryError> {
+        if content.len() > DEFINITION_BYTES_MAX {
+            return Err(RepositoryError::DefinitionTooLarge { bytes: content.len(), max: DEFINITION_BYTES_MAX });
+        }
+        self.files.insert(name.into(), (self.store(BlobType::Data, content)?, content.len() as u64));
+        Ok(())
+    }
+
     /// Gives up, but indexes the packs that are stored, so that the next backup need not send them again.
     ///
     /// # Errors
@@ -136,19 +150,16 @@ impl BackupWriter {
     /// # Errors
     /// [`RepositoryError::Incomplete`], [`RepositoryError::LockExpired`], or a failure of the storage. Only after the
     /// last of these may the backup be listed nevertheless; it is then complete.
-    pub fn commit(self, metadata: BackupMetadata, definition: &[u8]) -> Result<Backup, RepositoryError> {
-        if definition.len() > DEFINITION_BYTES_MAX {
-            return Err(RepositoryError::DefinitionTooLarge { bytes: definition.len(), max: DEFINITION_BYTES_MAX });
-        }
-        let definition_id = self.store(BlobType::Data, definition)?;
-        let others = Mutex::new(vec![(BlobType::Data, definition_id)]);
+    pub fn commit(mut self, metadata: BackupMetadata, definition: &[u8]) -> Result<Backup, RepositoryError> {
+        self.add_file(layout::DEFINITION, definition)?;
+        let others = Mutex::new(self.files.values().map(|(id, _)| (BlobType::Data, *id)).collect::<Vec<_>>());
         let save_tree =
             |json: &[u8]| self.store(BlobType::Tree, json).inspect(|id| others.lock().push((BlobType::Tree, *id)));
-        let mut contents = BackupContents { definition: definition_id, disks: BTreeMap::new() };
+        let mut contents = BackupContents { files: self.files.clone(), disks: BTreeMap::new() };
         for (name, map) in &self.disks {
             contents.disks.insert(name.clone(), layout::save_disk(&map.lock(), &save_tree)?);
         }
-        let tree = contents.save(definition.len() as u64, &save_tree)?;
+        let tree = contents.save(&save_tree)?;
         self.packs.flush()?;
         self.check_complete(&others.lock())?;
 
@@ -203,6 +214,24 @@ impl DiskWriter<'_> {
             self.fill(range, chunk)?;
         }
         Ok(())
+    }
+
+    /// Runs `change`, and returns the length of the chunks in `range` whose content it has altered, in bytes.
+    ///
+    /// # Errors
+    /// Those of `change`, or a range that is not aligned.
+    pub fn count_changes(
+        &self,
+        range: Range<u64>,
+        change: impl FnOnce(&Self) -> Result<(), RepositoryError>,
+    ) -> Result<u64, RepositoryError> {
+        if !self.map.lock().is_aligned(&range) {
+            return Err(RepositoryError::unaligned(self.name));
+        }
+        let before: Vec<_> = self.map.lock().chunks(range.clone()).collect();
+        change(self)?;
+        let map = self.map.lock();
+        Ok(map.chunks(range).zip(before).filter(|(new, old)| new != old).map(|((it, _), _)| it.end - it.start).sum())
     }
 
     /// Sets a range to zeros, at almost no cost.

@@ -34,7 +34,8 @@ impl RecoveryKey {
     }
 
     /// The generated key that the typist may have meant, despite letter case, separators and look-alike digits.
-    pub(crate) fn corrected(&self) -> Option<Self> {
+    #[must_use]
+    pub fn corrected(&self) -> Option<Self> {
         let correct = |letter: char| match letter {
             '0' => 'O',
             '1' => 'I',
@@ -55,6 +56,12 @@ fn grouped(letters: &str) -> String {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RepositoryKey(pub(crate) MasterKey);
+
+impl PartialEq for RepositoryKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.encrypt == other.0.encrypt
+    }
+}
 
 impl fmt::Debug for RecoveryKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

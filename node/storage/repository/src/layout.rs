@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! /vm.toml                      the VM's definition
+//! /hardware.json                further files, which the maker of the backup chooses
 //! /disks/NAME/000000/data       the disk's first GiB
 //! /disks/NAME/000001/data       ...
 //! ```
@@ -22,7 +23,7 @@ use crate::{
     error::RepositoryError,
 };
 
-const DEFINITION: &str = "vm.toml";
+pub(crate) const DEFINITION: &str = "vm.toml";
 const DISKS: &str = "disks";
 const DATA: &str = "data";
 /// Go's mode bit for a directory.
@@ -36,8 +37,8 @@ pub(crate) type SaveTree<'a> = dyn Fn(&[u8]) -> Result<Id, RepositoryError> + 'a
 
 /// The top levels of a backup.
 pub(crate) struct BackupContents {
-    /// The blob with the definition.
-    pub(crate) definition: Id,
+    /// The definition and the other small files, each with its blob and its size.
+    pub(crate) files: BTreeMap<String, (Id, u64)>,
     pub(crate) disks: BTreeMap<String, DiskEntry>,
 }
 
@@ -87,19 +88,27 @@ pub(crate) fn save_disk(map: &ChunkMap, save_tree: &SaveTree<'_>) -> Result<Disk
 
 impl BackupContents {
     /// Returns the root tree.
-    pub(crate) fn save(&self, definition_bytes: u64, save_tree: &SaveTree<'_>) -> Result<Id, RepositoryError> {
+    pub(crate) fn save(&self, save_tree: &SaveTree<'_>) -> Result<Id, RepositoryError> {
         let disks = self.disks.iter().map(|(name, disk)| directory(name, disk.size, disk.tree)).collect();
         let disks = directory(DISKS, 0, save(disks, save_tree)?);
-        save(vec![disks, file(DEFINITION, definition_bytes, &[self.definition])], save_tree)
+        let mut nodes: Vec<Node> = self.files.iter().map(|(name, (id, size))| file(name, *size, &[*id])).collect();
+        nodes.push(disks);
+        nodes.sort_by(|one, two| one.name.cmp(&two.name));
+        save(nodes, save_tree)
     }
 
-    /// Ignores other files at the top, which a later version may add.
+    /// Ignores large files and other directories at the top, which a later version may add.
     pub(crate) fn load(blobs: &BlobReader, root: Id) -> Result<Self, RepositoryError> {
         let top = load_tree(blobs, root)?;
         let named = |name: &str| top.iter().find(|node| node.name == name);
-        let Some(&[definition]) = named(DEFINITION).and_then(|node| node.content.as_deref()) else {
-            return Err(RepositoryError::UnknownLayout("it has no VM definition"));
+        let small_file = |node: &Node| match node.content.as_deref() {
+            Some(&[blob]) => Some((node.name.clone(), (*blob, node.meta.size))),
+            _ => None,
         };
+        let files: BTreeMap<_, _> = top.iter().filter_map(small_file).collect();
+        if !files.contains_key(DEFINITION) {
+            return Err(RepositoryError::UnknownLayout("it has no VM definition"));
+        }
         let disks =
             named(DISKS).and_then(|node| node.subtree).ok_or(RepositoryError::UnknownLayout("it has no disks"))?;
         let entry = |node: Node| {
@@ -107,7 +116,7 @@ impl BackupContents {
             Some((node.name, DiskEntry { size: node.meta.size, tree: *tree }))
         };
         let disks = load_tree(blobs, *disks)?.into_iter().map(entry).collect::<Option<_>>();
-        Ok(Self { definition: *definition, disks: disks.ok_or(RepositoryError::UnknownLayout("a disk is invalid"))? })
+        Ok(Self { files, disks: disks.ok_or(RepositoryError::UnknownLayout("a disk is invalid"))? })
     }
 }
 

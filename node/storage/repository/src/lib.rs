@@ -41,5 +41,5 @@ pub use prune::{DELETION_DELAY, PruneReport};
 pub use repository::Repository;
 pub use retention::{RetentionPolicy, RetentionPolicyError};
 pub use s3_credentials::{CredentialsError, S3Credentials};
-pub use store::{S3Options, StoreError, StoreOptions};
+pub use store::{S3Options, StoreError, StoreOptions, longest_file_wait};
 pub use verify::VerifyReport;

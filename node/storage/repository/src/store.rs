@@ -1,12 +1,14 @@
 //! Storage for a repository's files, which are written once, whole, and then only read or deleted.
 
 mod directory;
+mod pending_operations;
 mod s3;
 
 use std::{io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 
+pub use self::pending_operations::longest_file_wait;
 use crate::{location::RepositoryLocation, s3_credentials::S3Credentials};
 
 /// Maximum size of a file that is read, in bytes. restic's largest packs have half of that.

@@ -64,16 +64,6 @@ impl Repository {
         Ok(report)
     }
 
-    /// Deletes the snapshot files that are damaged, and with them their backups. They would stop all pruning.
-    ///
-    /// # Errors
-    /// A failure of the storage.
-    pub fn delete_damaged_snapshots(&self) -> Result<(), RepositoryError> {
-        let damaged =
-            self.damaged_among(FileType::Snapshot, self.file_ids(FileType::Snapshot)?, &mut VerifyReport::default())?;
-        damaged.iter().try_for_each(|id| Ok(self.store.delete(&file_path(FileType::Snapshot, id))?))
-    }
-
     /// The files that are wrong twice in a row: once might be a fault in transit. Only a pack counts as damaged if it
     /// is missing; the others come from a listing, and may have been deleted since.
     fn damaged_among(
@@ -141,5 +131,5 @@ fn is_complete(blobs: &BlobReader, backup: &Backup, complete: &mut HashSet<Id>) 
             }
         }
     }
-    Ok(is_indexed(&contents.definition))
+    Ok(contents.files.values().all(|(id, _)| is_indexed(id)))
 }

@@ -59,7 +59,8 @@ fn backup_on_a_base_with_damaged_trees_is_whole() {
 fn damaged_index_is_rebuilt_and_damaged_snapshot_hides_no_other() {
     let (vault, disk) = (Vault::new(), random(1, CHUNK));
     vault.back_up(&disk, None, &[]);
-    flip_bit(&vault.files("snapshots")[0], 20);
+    let snapshot = vault.files("snapshots").remove(0);
+    flip_bit(&snapshot, 20);
     let index = vault.files("index").remove(0);
     let backup = vault.back_up(&disk, None, &[]);
     flip_bit(&index, 20);
@@ -72,7 +73,7 @@ fn damaged_index_is_rebuilt_and_damaged_snapshot_hides_no_other() {
     assert_restores(&uncached, &backup, &disk);
 
     assert!(uncached.prune(Duration::ZERO).unwrap_err().is_damage());
-    uncached.delete_damaged_snapshots().unwrap();
+    std::fs::remove_file(snapshot).unwrap();
     uncached.prune(Duration::ZERO).unwrap();
     assert_eq!(vault.listed(), [backup.metadata.id]);
 }

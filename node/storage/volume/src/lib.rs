@@ -46,6 +46,7 @@ pub use session_claim::{
 };
 pub use session_refusal::SessionRefusal;
 pub use volume::{
-    ConnectedReplica, InSyncSet, InSyncSetChange, ReplicaComparison, ReplicaConnector, ReplicaMismatch, ReplicaState,
-    Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
+    BARRIER_TIMEOUT, BarrierError, BarrierHandle, BlockedRequest, ConnectedReplica, InSyncSet, InSyncSetChange,
+    PointInTime, PointInTimeError, PointInTimeRequest, ReplicaComparison, ReplicaConnector, ReplicaMismatch,
+    ReplicaState, ScratchFile, Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
 };

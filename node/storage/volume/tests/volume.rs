@@ -1,6 +1,8 @@
 //! A running volume over real replicas: results for the guest, proposals to the log, and resync.
 
 mod change_tracking;
+mod point_in_time;
+mod restore_barrier;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

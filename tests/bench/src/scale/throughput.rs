@@ -88,7 +88,7 @@ async fn create_and_delete(cluster: &LargeCluster<'_>) -> Result<f64> {
     try_join_all((0..CLIENTS[0]).map(create)).await?;
     let rate = (CLIENTS[0] * CREATIONS) as f64 / started.elapsed().as_secs_f64();
     for name in (0..CLIENTS[0]).flat_map(names) {
-        api.delete_vm_and_volumes(&name, std::slice::from_ref(&name)).await?;
+        api.delete_vm_with(&name, &pollux_api::DeleteVm { volumes: Some(name.clone()), now: true }).await?;
     }
     Ok(rate)
 }

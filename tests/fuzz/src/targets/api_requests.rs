@@ -41,7 +41,14 @@ fn check_create_vm(request: CreateVm) {
             Some(mac)
         })?;
         let trunk = nic.trunk.as_deref().map(str::parse).transpose().ok()?.unwrap_or_default();
-        Some(Nic { mac, bridge: nic.bridge, mtu: nic.mtu.unwrap_or(NIC_MTU_DEFAULT), vlan: nic.vlan, trunk })
+        Some(Nic {
+            mac,
+            bridge: nic.bridge,
+            mtu: nic.mtu.unwrap_or(NIC_MTU_DEFAULT),
+            vlan: nic.vlan,
+            trunk,
+            disconnected: false,
+        })
     };
     let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
     let Some(nics) = request.nics.into_iter().map(nic).collect::<Option<Vec<_>>>() else { return };

@@ -87,7 +87,7 @@ impl VmActor {
         if self.applied.borrow().state.level < FAILOVERS_SINCE {
             return;
         }
-        let has_nic = self.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty());
+        let has_nic = self.spec.as_ref().is_some_and(|spec| spec.connected_nics().next().is_some());
         let (log, vm, mut machine) = (self.shared.log.clone(), self.vm, self.guest.subscribe());
         let (id, by, wall) = (self.shared.next_id(), self.me.node, self.shared.wall.clone());
         self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {

@@ -527,6 +527,13 @@ impl Guest for QemuGuest {
         self.hot_unplug(spec, device, force).await
     }
 
+    async fn probe(
+        &self,
+        probe: &pollux_qemu::GuestProbe,
+    ) -> Result<pollux_qemu::GuestProbeReply, pollux_qemu::GuestAgentError> {
+        self.agent.probe(probe).await
+    }
+
     async fn freeze(&self) -> bool {
         self.agent.freeze().await
     }

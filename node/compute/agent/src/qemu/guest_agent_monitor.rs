@@ -6,7 +6,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use parking_lot::Mutex;
-use pollux_qemu::{GuestAgent, GuestAgentError};
+use pollux_qemu::{GuestAgent, GuestAgentError, GuestProbe, GuestProbeReply};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
@@ -65,6 +65,10 @@ impl GuestAgentMonitor {
     /// When a previously responsive agent stopped responding, in Unix milliseconds.
     pub(super) fn unresponsive_since(&self) -> Option<u64> {
         *self.unresponsive_since.lock()
+    }
+
+    pub(super) async fn probe(&self, probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
+        self.agent.as_ref().ok_or(GuestAgentError::Closed)?.probe(probe).await
     }
 
     /// Freezes the guest's file systems; `false`: nobody can, or none is frozen.

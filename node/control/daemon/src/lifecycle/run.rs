@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{LocalBoxFuture, join, join5};
+use futures::future::{LocalBoxFuture, join, join3, join5};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
     VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
@@ -34,6 +34,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     access::https::{self, HttpsSettings},
     api_helpers::DaemonApiService,
+    backups::{self, DaemonRestoreSource},
     chaos,
     cluster_log::ConsensusWithMetrics,
     daemon_context::DaemonContext,
@@ -45,6 +46,7 @@ use crate::{
     },
     metrics::{self, MetricsError},
     monitoring::{metrics_collector, usage},
+    node_backups::NodeBackups,
     nodes::{bind_address, ca_key_replication, host_info, node_removal, uplink_monitor},
     peers::{peer_service::PeerService, rpc_handlers},
     storage,
@@ -87,6 +89,8 @@ pub struct DaemonRunConfig {
     pub scrub: ScrubSettings,
     /// Replicas bypass the host's page cache.
     pub direct_io: bool,
+    /// The program and the memory limit for backups and restores.
+    pub backup_worker: pollux_backup::WorkerProgram,
     /// Time for guests to shut down when the daemon stops. Zero: they are not asked.
     pub stop_guests: Duration,
     /// How long paused guests wait for the next daemon when only this one is stopped. Zero: they wait only during a
@@ -224,10 +228,14 @@ impl RunningDaemon {
         let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
     }
 
-    /// Does the leader's work whenever this node leads, and sends notifications.
+    /// Does the leader's work whenever this node leads, sends notifications, and schedules backups.
     async fn lead(&self) {
         let leader = DaemonApiService(self.daemon.clone());
-        let work = join(Box::pin(pollux_leader::lead(&leader)), Box::pin(crate::notifications::run(&leader)));
+        let work = join3(
+            Box::pin(pollux_leader::lead(&leader)),
+            Box::pin(crate::notifications::run(&leader)),
+            Box::pin(backups::lead(&leader)),
+        );
         self.guests_off.run_until_cancelled(work).await;
     }
 
@@ -261,7 +269,9 @@ impl RunningDaemon {
         let sweeping = retained_memory::sweep(&self.daemon);
         let (uplinks, ca_key) =
             (Box::pin(uplink_monitor::run(&self.daemon)), Box::pin(ca_key_replication::run(&self.daemon)));
-        self.shutdown.requested.run_until_cancelled(join5(settling, clearing, sweeping, uplinks, ca_key)).await;
+        let api = DaemonApiService(self.daemon.clone());
+        let work = join(join5(settling, clearing, sweeping, uplinks, ca_key), Box::pin(backups::run(&api)));
+        self.shutdown.requested.run_until_cancelled(work).await;
         Ok(())
     }
 
@@ -312,6 +322,7 @@ impl RunningDaemon {
             boot_id,
             mounts: self.dir.pools(),
             bulk,
+            backups: Arc::new(DaemonRestoreSource(Arc::downgrade(daemon))),
             scrub: self.config.scrub,
             direct_io: self.config.direct_io,
             wall: daemon.wall.clone(),
@@ -444,6 +455,7 @@ async fn open_daemon(
             identity: config.users.for_image_tool(),
             limits: QemuImgLimits::default(),
         },
+        backups: NodeBackups::new(config.backup_worker.clone()),
         transfers: ImportExportJobs::default(),
         uploads: UploadedImageStore::new(dir.uploads()),
         port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),

@@ -19,7 +19,7 @@ use std::{net::SocketAddr, time::Duration};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
 pub(crate) use migrations::{CountedMigrations, count_migrations, migrations_from};
-pub(crate) use per_object::{HEALTHS, PoolMetricsSample, VolumeMetricsSample};
+pub(crate) use per_object::{BackupMetricsSample, HEALTHS, PoolMetricsSample, VolumeMetricsSample};
 pub(crate) use sample::{CompletedFailoverSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample, float};
 
 /// Type of a metric.
@@ -94,6 +94,10 @@ metrics! {
     POOL_FREE = Gauge "pollux_pool_free_bytes" ["pool"] "Free space of the pool.";
     POOL_USED = Gauge "pollux_pool_used_bytes" ["pool"] "Space used by replicas in the pool.";
     POOL_READY = Gauge "pollux_pool_ready" ["pool"] "0 if the pool cannot be used.";
+    BACKUP_FAILED = Gauge "pollux_backup_job_failed_tasks" ["backup_job"] "Backups and restore tests of the job whose last attempt has failed.";
+    BACKUP_OVERDUE = Gauge "pollux_backup_job_overdue_tasks" ["backup_job"] "Backups of the job that have not finished in time.";
+    BACKUP_PENDING = Gauge "pollux_backup_job_pending_tasks" ["backup_job"] "Tasks of the job that are queued or running.";
+    VM_BACKUP = Gauge "pollux_vm_last_backup_timestamp_seconds" ["vm"] "Time of the newest backup of a VM that runs or will start here.";
     VM_CPU = Counter "pollux_vm_cpu_seconds_total" ["vm"] "CPU time of the QEMU of a VM that runs here. This and the following reset with each QEMU process.";
     VM_MEMORY = Gauge "pollux_vm_memory_bytes" ["vm"] "Memory that its guest has written to.";
     VM_READ = Counter "pollux_vm_read_bytes_total" ["vm"] "Bytes read from its disks.";

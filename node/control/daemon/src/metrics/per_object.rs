@@ -7,9 +7,10 @@ use pollux_agent::hypervisor_traits::GuestResourceUsage;
 use pollux_pools::PoolCapacity;
 
 use super::{
-    ALL, MetricKind, POOL_FREE, POOL_READY, POOL_SIZE, POOL_USED, VM_CPU, VM_MEMORY, VM_READ, VM_RECEIVED, VM_REQUESTS,
-    VM_SENT, VM_WAITED, VM_WRITTEN, VOLUME_COMPARED, VOLUME_DIFFERS, VOLUME_IN_SYNC, VOLUME_LACKS, VOLUME_OPEN,
-    VOLUME_REPLICAS, VOLUME_SIZE, VOLUME_TROUBLED, sample::float,
+    ALL, BACKUP_FAILED, BACKUP_OVERDUE, BACKUP_PENDING, MetricKind, POOL_FREE, POOL_READY, POOL_SIZE, POOL_USED,
+    VM_BACKUP, VM_CPU, VM_MEMORY, VM_READ, VM_RECEIVED, VM_REQUESTS, VM_SENT, VM_WAITED, VM_WRITTEN, VOLUME_COMPARED,
+    VOLUME_DIFFERS, VOLUME_IN_SYNC, VOLUME_LACKS, VOLUME_OPEN, VOLUME_REPLICAS, VOLUME_SIZE, VOLUME_TROUBLED,
+    sample::float,
 };
 
 /// Volume health values, as in the API.
@@ -39,6 +40,15 @@ pub(crate) struct PoolMetricsSample {
     pub(crate) space: Option<PoolCapacity>,
 }
 
+/// Backup jobs, and this node's VMs that have a backup.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BackupMetricsSample {
+    /// Each job with its failed, overdue and pending tasks.
+    pub(crate) jobs: Vec<(String, [u64; 3])>,
+    /// Each VM with the time of its newest backup, in milliseconds since 1970.
+    pub(crate) vms: Vec<(String, u64)>,
+}
+
 /// A metric's name, and a getter that returns `None` if the value is unknown.
 type MetricGetter<T> = (&'static str, fn(&T) -> Option<u64>);
 
@@ -50,6 +60,7 @@ pub(super) fn text(
     vms: &[(String, GuestResourceUsage)],
     volumes: &[VolumeMetricsSample],
     pools: &[PoolMetricsSample],
+    backups: &BackupMetricsSample,
 ) -> String {
     let mut text = String::new();
     let of_vm: [(_, VmMetricGetter); 8] = [
@@ -87,6 +98,10 @@ pub(super) fn text(
     for (name, value) in of_pool {
         family(&mut text, name, "pool", pools.iter().filter_map(|pool| Some((&pool.name, value(pool)?))));
     }
+    for (at, name) in [BACKUP_FAILED, BACKUP_OVERDUE, BACKUP_PENDING].into_iter().enumerate() {
+        family(&mut text, name, "backup_job", backups.jobs.iter().map(|(job, counts)| (job, counts[at])));
+    }
+    family(&mut text, VM_BACKUP, "vm", backups.vms.iter().map(|(vm, time)| (vm, time / 1_000)));
     text
 }
 

@@ -65,6 +65,7 @@ pub(crate) struct MetricsSample {
     pub(crate) volumes: Vec<VolumeMetricsSample>,
     /// Pools of this node.
     pub(crate) pools: Vec<PoolMetricsSample>,
+    pub(crate) backups: super::BackupMetricsSample,
 }
 
 /// A successful failover.
@@ -114,7 +115,7 @@ impl MetricsSample {
 
     /// Renders the per-object metrics, which bypass the recorder.
     pub(crate) fn objects(&self) -> String {
-        per_object::text(&self.guests, &self.volumes, &self.pools)
+        per_object::text(&self.guests, &self.volumes, &self.pools, &self.backups)
     }
 
     fn vms(&self) {
@@ -283,6 +284,10 @@ pub(super) mod tests {
                 PoolMetricsSample { name: "fast".into(), space: Some(space) },
                 PoolMetricsSample { name: "slow".into(), space: None },
             ],
+            backups: super::super::BackupMetricsSample {
+                jobs: vec![("nightly".into(), [1, 0, 2])],
+                vms: vec![("web".into(), 1_700_000_000_000)],
+            },
             ..MetricsSample::default()
         }
     }

@@ -86,6 +86,7 @@ impl ClusterReports {
             storage::failed_pool_problems(&state, &pools),
             storage::capacity_problems(&state, &space),
             storage::scrub_problems(&state, &compared),
+            crate::backups::problems(&state, daemon.wall.now()),
             reported,
             gaps,
         ];

@@ -13,10 +13,12 @@ use pollux_state::{
 };
 
 use crate::{
+    backups::JobStatus,
     daemon_context::DaemonContext,
     metrics::{self, CompletedFailoverSample, CountedMigrations, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
     peers::rpc_handlers,
     storage, views,
+    views::last_backup_time,
 };
 
 /// Interval at which recorded values are aggregated even without a request, in milliseconds.
@@ -114,6 +116,11 @@ async fn collect(daemon: &DaemonContext) -> MetricsSample {
             sample.progress.extend(status.and_then(|status| status.progress).map(|(progress, _)| progress));
         }
     }
+    let counts =
+        |it: JobStatus<'_>| (it.job.name.clone(), [it.failed.len() as u64, it.overdue.len() as u64, it.pending]);
+    sample.backups.jobs = JobStatus::of_all(&state, daemon.wall.now()).map(counts).collect();
+    let here = state.vms.values().filter(|vm| vm.location() == me);
+    sample.backups.vms = here.filter_map(|vm| Some((vm.spec.name.clone(), last_backup_time(&state, vm.id)?))).collect();
     storage::collect_metrics(daemon, &state, &mut sample).await;
     for (class, label) in [(TrafficClass::Consensus, "consensus"), (TrafficClass::Bulk, "bulk")] {
         let others = state.nodes.keys().filter(|node| **node != me);

@@ -35,7 +35,7 @@ async fn sample(daemon: &DaemonContext, lost: watch::Sender<BTreeSet<String>>) {
         if applied.has_changed().unwrap_or_default() {
             let state = applied.borrow_and_update().state.clone();
             let bridges: BTreeSet<&String> =
-                state.vms.values().flat_map(|vm| &vm.spec.nics).map(|nic| &nic.bridge).collect();
+                state.vms.values().flat_map(|vm| vm.spec.connected_nics()).map(|nic| &nic.bridge).collect();
             in_use = bridges.into_iter().cloned().collect();
         }
         let sample =

@@ -9,8 +9,10 @@ use std::{
 use pollux_agent::VmNetworkWarnings;
 use pollux_api::{ApiError, Blocker, FaultView, FaultWay, RejectionCounts, StorageFaultTarget, VerificationView};
 use pollux_pools::{PoolUsage, ReplicaComparisonSummary};
+use pollux_qemu::{GuestProbe, GuestProbeReply};
 use pollux_replication::lockstep_forecast::EpochForecast;
 use pollux_state::{
+    backup::{BackupTaskId, RepositoryId, SecretsId},
     chaos::FaultKind,
     id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{HotpluggableDevice, Vm, VmSpec},
@@ -39,6 +41,10 @@ const PLUG_MS_MAX: u64 = 25_000;
 
 /// Timeout for storing the CA key and committing that, in milliseconds.
 const STORE_KEY_MS_MAX: u64 = 4_000;
+/// Timeout for opening a repository, in milliseconds: more than the default timeout of its storage.
+const REPOSITORY_MS_MAX: u64 = pollux_api::REPOSITORY_TIMEOUT_MS_DEFAULT + 10_000;
+/// Timeout for a question to a guest agent, which may have to answer another first, in milliseconds.
+const PROBE_MS_MAX: u64 = 12_000;
 /// Timeout for injecting a fault, which must be committed first, in milliseconds.
 const INJECT_MS_MAX: u64 = 9_000;
 
@@ -156,6 +162,14 @@ rpcs! {
     Eject(vm: VmId, iso: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Whether the node has retained memory of this VM and, if so, can reach its owner.
     RetainedMemory as "Remnant"(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
+    /// The key and credentials of a repository, if the node has them.
+    RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again;
+    /// Opens a repository as of this log index.
+    CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again;
+    /// The progress of a backup task that the node runs.
+    BackupProgress(task: BackupTaskId) -> Option<pollux_api::BackupTaskProgress>, RPC_MS_MAX, Again;
+    /// Asks the guest agent of a restore test.
+    ProbeGuest(vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError>, PROBE_MS_MAX, Never;
     /// Injects a fault if it commits. Responds just before it takes effect.
     Inject(order: InjectFaultRpcRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
     /// Checks whether a fault could be injected.

@@ -22,7 +22,7 @@ use pollux_wire::{
 
 use crate::{
     access::https_ca,
-    chaos,
+    backups, chaos,
     daemon_context::DaemonContext,
     nodes::ca_key_replication,
     peers::rpc::{GuestProblems, HotplugAction, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
@@ -70,6 +70,11 @@ pub(crate) async fn handle_peer_rpc(
         matches!(rpc, RpcRequest::SendCaKey(_) | RpcRequest::StoreCaKey(_) | RpcRequest::SignHttpsCertificate(_));
     if role != PeerMembershipRole::Member && uses_ca_key {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
+    }
+    if role != PeerMembershipRole::Member
+        && matches!(rpc, RpcRequest::RepositorySecrets(_) | RpcRequest::ProbeGuest(..))
+    {
+        return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may access the data in backups"));
     }
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
@@ -137,6 +142,14 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
         RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
         RpcRequest::RetainedMemory(vm) => {
             json::<ask::RetainedMemory>(&Box::pin(retained_memory::local_status(daemon, vm)).await)
+        }
+        RpcRequest::RepositorySecrets(id) => json::<ask::RepositorySecrets>(&backups::local_secrets(daemon, id).await),
+        RpcRequest::CheckRepository(id, index) => {
+            json::<ask::CheckRepository>(&Box::pin(backups::check_repository(daemon, id, index)).await)
+        }
+        RpcRequest::BackupProgress(task) => json::<ask::BackupProgress>(&daemon.backups.progress(task)),
+        RpcRequest::ProbeGuest(vm, probe) => {
+            json::<ask::ProbeGuest>(&backups::probe_local_guest(daemon, vm, &probe).await)
         }
         RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
         RpcRequest::CheckFault(order) => json::<ask::CheckFault>(&chaos::check_injectable(daemon, &order).await),
@@ -220,7 +233,7 @@ fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
             .vms
             .get(&vm)
             .filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == daemon.identity.node()))?;
-        let nic = vm.spec.nics.iter().find(|nic| daemon.uplinks.lock().is_down(&nic.bridge))?;
+        let nic = vm.spec.connected_nics().find(|nic| daemon.uplinks.lock().is_down(&nic.bridge))?;
         Some(format!("{}: its bridge {} has lost its uplink", nic.mac, nic.bridge))
     })
 }

@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use pollux_api::ErrorKind;
-use pollux_state::{ClusterState, Command, VolumeCommand, id::VolumeId};
+use pollux_state::{ClusterState, id::VolumeId};
 
-use crate::{api_helpers::propose, daemon_context::DaemonContext};
+use crate::{api_helpers::propose, daemon_context::DaemonContext, deletion::Deletion};
 
 /// Attempts to delete such a volume.
 const DELETE_ATTEMPTS: u32 = 10;
@@ -29,9 +29,14 @@ pub(crate) async fn wait_created(daemon: &DaemonContext, volumes: &[VolumeId], m
 /// Deletes the volumes of a failed job, whoever has used them since, unless they are attached to a VM. Returns those
 /// that could not be deleted.
 pub(crate) async fn discard_volumes(daemon: &DaemonContext, volumes: &[VolumeId]) -> Vec<VolumeId> {
+    delete_volumes(daemon, volumes, Deletion::Permanent).await
+}
+
+/// The same, for a user who may change their mind.
+pub(crate) async fn delete_volumes(daemon: &DaemonContext, volumes: &[VolumeId], deletion: Deletion) -> Vec<VolumeId> {
     let mut left = Vec::new();
     for volume in volumes {
-        if !delete(daemon, *volume).await {
+        if !delete(daemon, *volume, deletion).await {
             left.push(*volume);
         }
     }
@@ -39,7 +44,7 @@ pub(crate) async fn discard_volumes(daemon: &DaemonContext, volumes: &[VolumeId]
 }
 
 /// Deletes one of them. `false`: it is still there.
-async fn delete(daemon: &DaemonContext, volume: VolumeId) -> bool {
+async fn delete(daemon: &DaemonContext, volume: VolumeId, deletion: Deletion) -> bool {
     for retries in (0..DELETE_ATTEMPTS).rev() {
         let state = daemon.applied();
         let known = state.volumes.get(&volume);
@@ -48,8 +53,7 @@ async fn delete(daemon: &DaemonContext, volume: VolumeId) -> bool {
         }
         // This node may not have applied its creation yet.
         let expect = known.map(|it| it.generation).unwrap_or_default();
-        let delete = Command::Volume(VolumeCommand::DeleteVolume { volume, expect });
-        match propose(daemon, daemon.minter().next_id(), delete).await {
+        match propose(daemon, daemon.minter().next_id(), deletion.of_volume(volume, expect)).await {
             Ok(_) => return true,
             Err(error) if error.kind == ErrorKind::NotFound => return true,
             // The release of the volume has changed its generation, which this node may not have applied yet.

@@ -39,6 +39,7 @@ use pollux_state::{
 use self::transfers::TransferRequest;
 use crate::{
     api_helpers::{DaemonApiService, DownNodes, down_nodes},
+    deletion::Deletion,
     name_lookup::{find_node, find_vm, not_found},
     peers::{
         rpc::{HotplugAction, ask},
@@ -49,7 +50,7 @@ use crate::{
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
-pub(crate) use job_created_volumes::{discard_volumes, wait_created};
+pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_created};
 pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{SpaceByPool, capacity_problems, failed_pool_problems, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
@@ -249,7 +250,7 @@ impl DaemonApiService {
         let volume = find_volume(&state, name)?;
         let view = self.volume_view(&state, volume, &down).await;
         let expect = Generation(request.generation);
-        self.propose(VolumeCommand::DeleteVolume { volume: volume.id, expect }.into()).await?;
+        self.propose(Deletion::new(&state, request.now).of_volume(volume.id, expect)).await?;
         Ok(view)
     }
 
@@ -332,7 +333,7 @@ pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a 
     })
 }
 
-fn find_pool_ids(state: &ClusterState, places: &[String]) -> Result<Vec<PoolId>, ApiError> {
+pub(crate) fn find_pool_ids(state: &ClusterState, places: &[String]) -> Result<Vec<PoolId>, ApiError> {
     places.iter().map(|place| Ok(find_pool(state, place)?.id)).collect()
 }
 

@@ -1,7 +1,8 @@
 //! API views of pools and volumes, from the cluster state and the nodes' live reports.
 
 use pollux_api::{
-    PoolState, PoolView, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,
+    PoolState, PoolView, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeRestoreView, VolumeView,
+    WriterView,
 };
 use pollux_pools::PoolUsage;
 use pollux_state::{
@@ -88,6 +89,7 @@ pub(crate) fn volume(
         generation: volume.generation.0,
         version: volume.version,
         replicas,
+        restore: volume_restore(state, volume),
         wanted_replicas: state.wanted_replicas(volume) as u64,
         moving: volume.moving.map(|moving| VolumeMoveView {
             operation: moving.op.to_string(),
@@ -206,6 +208,16 @@ fn health(volume: &Volume, replicas: &[ReplicaView]) -> VolumeHealth {
 /// True for a storage migration's target that is not in sync yet, which does not degrade the volume.
 fn is_migration_target(volume: &Volume, replica: &ReplicaView) -> bool {
     !replica.in_sync && volume.moving.is_some_and(|moving| moving.to.0 == replica.id)
+}
+
+fn volume_restore(state: &ClusterState, volume: &Volume) -> Option<VolumeRestoreView> {
+    let restore = volume.restore.as_deref()?;
+    Some(VolumeRestoreView {
+        repository: state.backups.repository_name(restore.repository).into(),
+        backup: format!("{:016x}", restore.backup),
+        missing_bytes: restore.missing.bytes().min(volume.size),
+        failure: restore.failure.clone(),
+    })
 }
 
 #[cfg(test)]

@@ -32,13 +32,13 @@ const GUEST_AGENT_LEVEL: u32 = 2;
 
 /// A new VM that the cluster would accept.
 pub(crate) struct ValidatedNewVm {
-    spec: VmSpec,
+    pub(crate) spec: VmSpec,
     /// The volumes that have to be created for its firmware and its TPM.
     pub(crate) nvram: Vec<PlannedNvramVolume>,
-    home: NodeId,
-    desired: DesiredVmState,
-    affinity: SetVmAffinity,
-    protection: pollux_api::Protection,
+    pub(crate) home: NodeId,
+    pub(crate) desired: DesiredVmState,
+    pub(crate) affinity: SetVmAffinity,
+    pub(crate) protection: pollux_api::Protection,
     /// The cluster state with the new VM.
     pub(crate) result: Box<ClusterState>,
 }

@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use pollux_api::{ApiError, DeleteVm, ErrorCode, VmView};
 use pollux_http::caller::with_caller;
-use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
+use pollux_state::{Command, id::VolumeId, volume::Volume};
 
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands},
+    deletion::Deletion,
     name_lookup::find_vm,
     storage,
 };
@@ -17,7 +18,8 @@ impl DaemonApiService {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let view = self.vm_view_by_name(name).await?;
-        let delete = Command::Vm(VmCommand::DeleteVm { vm: vm.id });
+        let deletion = Deletion::new(&state, request.now);
+        let delete = deletion.of_vm(vm.id);
         let Some(named) = request.volumes else {
             self.propose(delete).await?;
             return Ok(view);
@@ -26,14 +28,14 @@ impl DaemonApiService {
         let volumes: Vec<&Volume> = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).collect();
         check_volume_list(name, &volumes, &named)?;
         // Deleting the VM detaches its volumes, which raises their generations.
-        let last = volumes.iter().map(|it| VolumeCommand::DeleteVolume { volume: it.id, expect: it.generation.next() });
-        let steps: Vec<Command> = [delete.clone()].into_iter().chain(last.map(Command::Volume)).collect();
+        let last = volumes.iter().map(|it| deletion.of_volume(it.id, it.generation.next()));
+        let steps: Vec<Command> = [delete.clone()].into_iter().chain(last).collect();
         // Dry-run all steps, so that none runs if the last would be rejected.
         dry_run_commands(&self.0, &state, &steps).map_err(|error| error.todo("nothing was deleted"))?;
 
         let volumes: Vec<VolumeId> = volumes.into_iter().map(|it| it.id).collect();
         let api = Self(Arc::clone(&self.0));
-        let deleting = Box::pin(async move { api.delete_each(delete, volumes).await });
+        let deleting = Box::pin(async move { api.delete_each(delete, volumes, deletion).await });
         let deleted = self.worker()?.run_detached(with_caller(deleting)).await;
         let interrupted = || {
             ApiError::unknown(format!("the daemon is stopping; it is unknown which parts of VM {name} were deleted"))
@@ -44,9 +46,9 @@ impl DaemonApiService {
         Ok(view)
     }
 
-    async fn delete_each(&self, vm: Command, volumes: Vec<VolumeId>) -> Result<(), ApiError> {
+    async fn delete_each(&self, vm: Command, volumes: Vec<VolumeId>, deletion: Deletion) -> Result<(), ApiError> {
         self.propose(vm).await?;
-        let (left, state) = (storage::discard_volumes(&self.0, &volumes).await, self.applied());
+        let (left, state) = (storage::delete_volumes(&self.0, &volumes, deletion).await, self.applied());
         let left: Vec<&str> = left.iter().filter_map(|id| Some(state.volumes.get(id)?.name.as_str())).collect();
         if left.is_empty() {
             return Ok(());

@@ -31,7 +31,7 @@ pub struct NodeRunArgs {
     #[arg(long, env = "POLLUX_FIRMWARE", default_value = DEFAULT_FIRMWARE, value_name = "DIRECTORY")]
     pub firmware: PathBuf,
     /// Bandwidth limit per second for bulk transfers from this node, such as `500MB` or `4Gbit`, shared by VM
-    /// migrations and replica resyncs. Unlimited by default. Consensus and the guests' own writes always have priority.
+    /// migrations, replica resyncs and backups. Unlimited by default. Consensus and the guests' own writes always have priority.
     #[arg(long, env = "POLLUX_BULK_BANDWIDTH", value_name = "RATE", value_parser = rate)]
     pub bulk_bandwidth: Option<u64>,
     /// TCP address for Prometheus metrics, read-only and without authentication. Without it, only the daemon's socket serves them.
@@ -62,6 +62,9 @@ pub struct NodeRunArgs {
     /// Access replicas with direct I/O, bypassing the host's page cache, like `cache=none`: `on` or `off`.
     #[arg(long, env = "POLLUX_DIRECT_IO", value_name = "ON|OFF", default_value = "off", action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub direct_io: bool,
+    /// Memory limit for each process that works on a backup repository; see docs/backups.md for the need.
+    #[arg(long, env = "POLLUX_BACKUP_MEMORY", value_name = "SIZE", default_value = "4G", value_parser = pollux_api::size::size)]
+    pub backup_memory: u64,
     /// Range of user IDs for the VMs, one each; reserve it for them.
     #[arg(long, env = "POLLUX_GUEST_USERS", value_name = "FIRST-LAST", default_value = "1879048192-1880096767", value_parser = users)]
     pub guest_users: RangeInclusive<u32>,

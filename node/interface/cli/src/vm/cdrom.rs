@@ -160,7 +160,7 @@ pub(super) async fn eject(context: &CliContext, verb: EjectArgs) -> Result<(), C
         vm = client.eject_iso(&name, &EjectIso { volume: volume.clone(), force }).await?;
         let outcome = if delete {
             let generation = client.volume(&volume).await?.generation;
-            client.delete_volume(&volume, &DeleteVolume { generation }).await?;
+            client.delete_volume(&volume, &DeleteVolume { generation, now: false }).await?;
             "is deleted".to_owned()
         } else {
             format!("stays, for another VM or `pollux volume delete {volume}`")

@@ -1,10 +1,10 @@
 //! `pollux vm delete`: a VM alone, or with its volumes.
 
 use clap::Args;
-use pollux_api::{ApiError, Desired, ErrorCode, VmOwnershipPhaseView, VmView};
+use pollux_api::{ApiError, DeleteVm, Desired, ErrorCode, VmOwnershipPhaseView, VmView};
 use pollux_display::vm::volumes;
 
-use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
+use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest, undelete};
 
 /// Arguments of `vm delete`.
 #[derive(Debug, Args)]
@@ -14,6 +14,9 @@ pub(crate) struct DeleteVmArgs {
     /// Also delete its volumes with all their data: disks, ISOs, the cloud-init disk and the firmware variables.
     #[arg(long)]
     volumes: bool,
+    /// Delete permanently, without a day for `pollux vm undelete`.
+    #[arg(long)]
+    now: bool,
     /// Skip the confirmation.
     #[arg(long)]
     yes: bool,
@@ -22,7 +25,8 @@ pub(crate) struct DeleteVmArgs {
 pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), CliError> {
     let (client, name) = (&context.client, verb.name.as_str());
     if !verb.volumes {
-        return show(context.format, &context.or_suggest_vm(name, client.delete_vm(name).await).await?, deleted_text);
+        let deleted = client.delete_vm_with(name, &DeleteVm { volumes: None, now: verb.now }).await;
+        return show(context.format, &context.or_suggest_vm(name, deleted).await?, deleted_text);
     }
     let vm = suggest::find_vm(client, name).await?;
     if (vm.phase, vm.desired) != (VmOwnershipPhaseView::Stopped, Desired::Stopped) {
@@ -36,10 +40,12 @@ pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), 
     let volumes = volumes(&vm);
     let with = if volumes.is_empty() { "no volumes".to_owned() } else { volumes.join(", ") };
     if !verb.yes {
-        let what = format!("VM {name} and all data on its volumes will be deleted ({with}). This cannot be undone.");
+        let undo = undelete::undo_text(!verb.now && undelete::keeps(context, &volumes).await);
+        let what = format!("VM {name} and all data on its volumes will be deleted ({with}). {undo}");
         confirm(&what, "VM", name, "if you are sure")?;
     }
-    let vm = context.or_suggest_vm(name, client.delete_vm_and_volumes(name, &volumes).await).await?;
+    let request = DeleteVm { volumes: Some(volumes.join(",")), now: verb.now };
+    let vm = context.or_suggest_vm(name, client.delete_vm_with(name, &request).await).await?;
     show(context.format, &vm, |vm| format!("VM {} is deleted with its volumes ({with})\n", vm.name))
 }
 

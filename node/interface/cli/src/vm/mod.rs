@@ -124,6 +124,8 @@ pub(crate) enum VmSubcommand {
     Verify(verify_lockstep::VerifyLockstepArgs),
     /// Delete a stopped VM. Its volumes stay, unless you add --volumes.
     Delete(delete::DeleteVmArgs),
+    /// Bring back a VM that was deleted within the last day, with its volumes.
+    Undelete(crate::undelete::UndeleteArgs),
     /// Override: return a VM to its migration source when the target died after the switchover. Read the full help
     /// first.
     #[command(long_about = migration_takeback::LONG_HELP)]
@@ -186,6 +188,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Insert(verb) => Box::pin(cdrom::insert(context, verb)).await,
         VmSubcommand::Eject(verb) => Box::pin(cdrom::eject(context, verb)).await,
         VmSubcommand::Migrate(verb) => migrate::run(context, verb).await,
+        VmSubcommand::Undelete(verb) => Box::pin(crate::undelete::vm(context, verb)).await,
         VmSubcommand::Delete(verb) => Box::pin(delete::run(context, verb)).await,
         VmSubcommand::Place(verb) => affinity::run(context, verb).await,
         VmSubcommand::Protect(verb) => Box::pin(protect::run(context, verb)).await,

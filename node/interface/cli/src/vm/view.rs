@@ -78,6 +78,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
         rows.push(("cut off", format!("{cut_off}; it is connected again once this is repaired")));
     }
     rows.extend(vm.operation.clone().map(|operation| ("operation", operation)));
+    rows.extend(vm.last_backup.map(|time| ("last backup", format!("{} ago", age(now, time)))));
     rows.push(("memory", mib(vm.memory_mib)));
     rows.push(("vcpus", format!("{} ({})", vm.vcpus, vm.cpu)));
     rows.extend(vm.max_memory_mib.map(|max| ("max memory", mib(max))));

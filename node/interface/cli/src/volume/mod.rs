@@ -3,7 +3,7 @@
 mod accept_stale_replica;
 mod import_export;
 mod migrate;
-mod progress;
+pub(crate) mod progress;
 pub(crate) mod redundancy_warnings;
 mod replace_lockstep_secondary;
 mod verify;
@@ -31,7 +31,7 @@ use super::{
     output::{bytes, note, now_ms, pluralize, show},
     pool_selection,
     protection_loss::LockstepVmsBeforeCommand,
-    suggest,
+    suggest, undelete,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -97,9 +97,20 @@ pub(crate) enum VolumeSubcommand {
     Delete {
         /// Name of the volume.
         name: String,
+        /// Delete permanently, without a day for `pollux volume undelete`.
+        #[arg(long)]
+        now: bool,
         /// Skip the confirmation.
         #[arg(long)]
         yes: bool,
+    },
+    /// Bring back a volume that was deleted within the last day.
+    Undelete(undelete::UndeleteArgs),
+    /// Remove the data of deleted volumes now, so that they cannot be undeleted.
+    Purge {
+        /// The name that they had.
+        #[arg(value_name = "OLD")]
+        name: String,
     },
     /// Attach a volume to a VM. The VM may be running.
     #[command(after_help = ATTACH_HELP)]
@@ -227,7 +238,11 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
                 ),
             )
         }
-        VolumeSubcommand::Delete { name, yes } => delete(context, &name, yes).await,
+        VolumeSubcommand::Delete { name, now, yes } => delete(context, &name, now, yes).await,
+        VolumeSubcommand::Undelete(verb) => undelete::volume(context, verb).await,
+        VolumeSubcommand::Purge { name } => show(context.format, &client.purge_volume(&name).await?.volumes, |_| {
+            format!("deleted volume {name} is purged\n")
+        }),
         VolumeSubcommand::Attach(AttachVolumeArgs { name, vm, boot, dry_run: true }) => {
             preview_devices(context, &vm, PlanDevices { attach: Some(name), boot, ..PlanDevices::default() }).await
         }
@@ -299,7 +314,7 @@ async fn create(context: &CliContext, verb: CreateVolumeArgs) -> Result<(), CliE
     })
 }
 
-async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliError> {
+async fn delete(context: &CliContext, name: &str, now: bool, yes: bool) -> Result<(), CliError> {
     let client = &context.client;
     let volume = suggest::or_similar_volume(client, name, client.volume(name).await).await?;
     if let Some(vm) = &volume.vm {
@@ -308,15 +323,19 @@ async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliEr
         let todo = format!("detach it first: `pollux volume detach {name}`");
         return Err(ApiError::new(ErrorCode::InvalidVolumeState, why).volume(name).vm(vm.as_str()).todo(todo).into());
     }
+    // An older daemon would refuse `now`, and always deletes permanently.
+    let can_undo = (now || !yes) && undelete::is_supported(context).await;
     if !yes {
         let (size, replicas) = (bytes(volume.size_bytes), pluralize(volume.replicas.len() as u64, "replica"));
-        let what =
-            format!("Volume {name} ({size}) and its data will be deleted, on {replicas}. This cannot be undone.");
+        let what = format!(
+            "Volume {name} ({size}) and its data will be deleted, on {replicas}. {}",
+            undelete::undo_text(can_undo && !now && volume.restore.is_none())
+        );
         confirm(&what, "volume", name, "if you are sure")?;
     }
     let mut generation = volume.generation;
     let deleted = loop {
-        let deleted = client.delete_volume(name, &DeleteVolume { generation }).await;
+        let deleted = client.delete_volume(name, &DeleteVolume { generation, now: now && can_undo }).await;
         // Adding or removing a replica also changes the generation. With --yes the user never saw it, so retry.
         let changed = async {
             let now = client.volume(name).await.ok()?;

@@ -1,4 +1,4 @@
-//! Follows a volume job that one daemon runs and tracks: a transfer or a comparison. Shows a progress bar on a
+//! Follows a job on volumes: a transfer, a comparison, a backup or a restore. Shows a progress bar on a
 //! terminal, otherwise one line per phase.
 
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::{
 };
 
 /// The response to a long poll.
-pub(super) type Polled<T> = Result<ETagged<T>, ApiError>;
+pub(crate) type Polled<T> = Result<ETagged<T>, ApiError>;
 
 /// The API view of such a job.
-pub(super) trait VolumeJobProgressView: Clone {
+pub(crate) trait VolumeJobProgressView: Clone {
     fn is_finished(&self) -> bool;
     fn phase(&self) -> &str;
     /// Bytes done, and bytes in total.
@@ -32,7 +32,7 @@ pub(super) trait VolumeJobProgressView: Clone {
 }
 
 /// Waits for the job to end. An unresponsive daemon is retried for a while.
-pub(super) async fn wait_for_job<W: VolumeJobProgressView>(client: &ApiClient, first: W) -> Result<W, CliError> {
+pub(crate) async fn wait_for_job<W: VolumeJobProgressView>(client: &ApiClient, first: W) -> Result<W, CliError> {
     let bar = terminal_bar("[{bar:24}] {wide_msg}", None);
     let (job, mut phase, mut seen) = (first.clone(), String::new(), None);
     let poll = async |wait| job.poll_status(client, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));

@@ -47,7 +47,10 @@ pub(super) fn volume_table(volumes: &[VolumeView]) -> String {
         let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
         [
             volume.name.clone(),
-            health(volume.health).to_owned(),
+            match &volume.restore {
+                Some(restore) => format!("{}, {} to restore", health(volume.health), bytes(restore.missing_bytes)),
+                None => health(volume.health).to_owned(),
+            },
             bytes(volume.size_bytes),
             attached_vm(volume),
             volume.writer.as_ref().map(|writer| writer.node.clone()).unwrap_or_default(),
@@ -78,6 +81,13 @@ pub(super) fn volume_details(volume: &VolumeView, now: u64) -> String {
         let advice = "incomplete import: unless one is running, delete the volume and import it again";
         rows.push(("content", advice.to_owned()));
     }
+    rows.extend(volume.restore.as_ref().map(|it| {
+        let stalled = it.failure.as_ref().map(|reason| format!("; stalled: {reason}")).unwrap_or_default();
+        (
+            "restore",
+            format!("{} to come from backup {:.8} in {}{stalled}", bytes(it.missing_bytes), it.backup, it.repository),
+        )
+    }));
     rows.extend(volume.trouble.clone().map(|trouble| ("trouble", trouble)));
     if let Some(moving) = &volume.moving {
         let id = short(&moving.operation);

@@ -21,7 +21,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{CONFIG, FILE_BYTES_MAX, LOCKS, Space, Store, StoreError};
+use super::{CONFIG, FILE_BYTES_MAX, LOCKS, Space, Store, StoreError, pending_operations::PendingOperation};
 
 /// The directory for files that are being written, and the age at which one counts as abandoned.
 const TEMPORARY: &str = "tmp";
@@ -34,6 +34,7 @@ pub(super) struct DirectoryStore {
 
 impl DirectoryStore {
     pub(super) fn open(root: &Path) -> Result<Self, StoreError> {
+        let _pending = PendingOperation::begin();
         match fs::read_dir(root) {
             Ok(_) => Ok(Self { root: root.into(), had_config: AtomicBool::new(false) }),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::NoDirectory(root.into())),
@@ -78,19 +79,21 @@ impl DirectoryStore {
 
 impl Store for DirectoryStore {
     fn prepare(&self) -> Result<(), StoreError> {
+        let _pending = PendingOperation::begin();
         let mut directories =
             ["data", "index", "keys", LOCKS, "snapshots"].map(|name| self.root.join(name)).into_iter();
         directories.try_for_each(|it| self.ensure_directory(&it).map_err(|error| io_error(&it, error)))
     }
 
     fn list(&self, directory: &str) -> Result<Vec<(String, u64)>, StoreError> {
-        let directory = self.root.join(directory);
-        let files = files_below(&directory, 1).map_err(|error| io_error(&directory, error))?;
+        let (directory, pending) = (self.root.join(directory), PendingOperation::begin());
+        let files = files_below(&directory, 1, &pending).map_err(|error| io_error(&directory, error))?;
         self.check_mounted()?;
         Ok(files.into_iter().filter_map(|(it, meta)| Some((it.file_name().into_string().ok()?, meta.len()))).collect())
     }
 
     fn read(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, StoreError> {
+        let _pending = PendingOperation::begin();
         let (file, path) = (self.root.join(path), path.to_owned());
         let data = read_file(&file, range);
         self.check_mounted()?;
@@ -107,12 +110,14 @@ impl Store for DirectoryStore {
     }
 
     fn write(&self, path: &str, data: &[u8]) -> Result<(), StoreError> {
+        let _pending = PendingOperation::begin();
         self.check_mounted()?;
         let path = self.root.join(path);
         self.write_file(&path, data).map_err(|error| io_error(&path, error))
     }
 
     fn delete(&self, path: &str) -> Result<(), StoreError> {
+        let _pending = PendingOperation::begin();
         self.check_mounted()?;
         let path = self.root.join(path);
         // Synced, so that a deleted backup cannot reappear after its data was pruned.
@@ -121,6 +126,7 @@ impl Store for DirectoryStore {
     }
 
     fn space(&self) -> Result<Option<Space>, StoreError> {
+        let _pending = PendingOperation::begin();
         let space = statvfs(&self.root).map_err(|error| io_error(&self.root, error.into()))?;
         let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
         // Some FUSE file systems report no size.
@@ -128,8 +134,8 @@ impl Store for DirectoryStore {
     }
 
     fn collect_garbage(&self) -> Result<(), StoreError> {
-        let directory = self.root.join(TEMPORARY);
-        for (file, meta) in files_below(&directory, 0).map_err(|error| io_error(&directory, error))? {
+        let (directory, pending) = (self.root.join(TEMPORARY), PendingOperation::begin());
+        for (file, meta) in files_below(&directory, 0, &pending).map_err(|error| io_error(&directory, error))? {
             if meta.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)) {
                 unless_gone(fs::remove_file(file.path())).map_err(|error| io_error(&file.path(), error))?;
             }
@@ -148,13 +154,14 @@ fn read_file(path: &Path, range: Option<Range<u64>>) -> io::Result<Vec<u8>> {
 }
 
 /// The files in a directory, and in `depth` levels of subdirectories. Others may delete files meanwhile.
-fn files_below(directory: &Path, depth: u8) -> io::Result<Vec<(DirEntry, fs::Metadata)>> {
+fn files_below(directory: &Path, depth: u8, pending: &PendingOperation) -> io::Result<Vec<(DirEntry, fs::Metadata)>> {
     let mut files = Vec::new();
     for entry in unless_gone(fs::read_dir(directory))?.into_iter().flatten() {
         let entry = entry?;
+        pending.note_progress();
         match unless_gone(fs::metadata(entry.path()))? {
             Some(meta) if meta.is_file() => files.push((entry, meta)),
-            Some(meta) if meta.is_dir() && depth > 0 => files.extend(files_below(&entry.path(), depth - 1)?),
+            Some(meta) if meta.is_dir() && depth > 0 => files.extend(files_below(&entry.path(), depth - 1, pending)?),
             _ => {}
         }
     }

@@ -181,7 +181,7 @@ impl Volume {
             return;
         }
         // No requests are made any more: closing the channel tells the caller.
-        if self.stopped.is_some() || self.peers.suspended || self.handing_over.is_some() {
+        if self.is_closed_to_new_work() {
             return;
         }
         self.comparison = Some((end, found));

@@ -10,8 +10,8 @@ use std::{
 use futures::StreamExt as _;
 use pollux_disk::BlockBackend as _;
 use pollux_mirror::{
-    ChangeId, EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput,
-    MirrorStopReason, VolumeChunkSet,
+    EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
+    VolumeChunkSet,
 };
 use pollux_wire::id::{Generation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::{InSyncSet, ReplicaComparison, Volume};
+use super::{
+    InSyncSet, PointInTimeRequest, ReplicaComparison, Volume,
+    barrier::{BarrierAction, BarrierReply, InstalledBarrier},
+};
 
 /// Maximum number of queued requests; further ones wait.
 pub(super) const CONTROL_QUEUE_MAX: usize = 16;
@@ -79,8 +82,10 @@ pub(super) enum VolumeControlRequest {
     Finish { done: oneshot::Sender<bool> },
     /// A lockstep epoch, or lockstep itself, has ended; the secondary may resume from any of `replicas`.
     Epoch { replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>, done: oneshot::Sender<Vec<ReplicaId>> },
-    /// Track changes from now on, and return those since `base`.
-    TrackChanges { id: ChangeId, base: Option<ChangeId>, changed: oneshot::Sender<Option<VolumeChunkSet>> },
+    /// Fix the present content, and return the changes since an earlier moment.
+    PointInTime { request: Box<PointInTimeRequest>, reply: oneshot::Sender<Option<(VolumeChunkSet, InstalledBarrier)>> },
+    /// Act on the barrier with this ID.
+    Barrier { id: u64, action: BarrierAction, reply: oneshot::Sender<BarrierReply> },
     /// Compare the replicas.
     Compare { range: Range<u64>, input: Box<MirrorInput>, found: watch::Sender<ReplicaComparison> },
 }
@@ -235,11 +240,15 @@ impl Volume {
                 }
             }
             VolumeControlRequest::Compare { range, input, found } => self.compare(range, *input, found),
-            VolumeControlRequest::TrackChanges { id, base, changed } => {
-                // If the caller has stopped waiting, the target's next backup drops the bitmap.
-                let _ = changed.send(self.track_changes(id, base));
+            // If the caller has stopped waiting, the barrier goes with the next request.
+            VolumeControlRequest::PointInTime { request, reply } => {
+                drop(reply.send(self.begin_point_in_time(*request)))
             }
-            VolumeControlRequest::TakeBack { done } => self.take_back(done),
+            VolumeControlRequest::Barrier { id, action, reply } => drop(reply.send(self.on_barrier_action(id, action))),
+            VolumeControlRequest::TakeBack { done } => {
+                self.is_finish_requested = false;
+                self.take_back(done);
+            }
             // After a handover nothing is in flight. A volume that had already stopped may lack acknowledged writes.
             VolumeControlRequest::Relinquish if self.peers.suspended || self.stopped.is_some() => {}
             VolumeControlRequest::Relinquish => {
@@ -280,6 +289,7 @@ impl Volume {
 
     /// True if there is something to do; [`Volume::settled`] then has the result.
     fn start_finish(&mut self) -> bool {
+        self.is_finish_requested = true;
         if self.mirror.is_sealed() {
             self.apply(MirrorInput::Finish);
         }

@@ -11,9 +11,10 @@
 //!      owner (VolumeHandle) <------------'    <- the set ------------------'
 //! ```
 
-mod change_tracking;
+mod barrier;
 mod compare;
 mod handle;
+mod point_in_time;
 mod replica_connections;
 mod resize;
 mod resync_rate;
@@ -40,6 +41,7 @@ use tokio::{
 use tokio_stream::wrappers::WatchStream;
 
 use self::{
+    barrier::Barrier,
     handle::VolumeControlRequest,
     replica_connections::{PendingVolumeTakeback, ReplicaConnections},
     resize::PendingVolumeResize,
@@ -50,8 +52,10 @@ use crate::{
     replica_client::{ReplicaReply, ReplicaRequest},
 };
 
+pub use barrier::{BARRIER_TIMEOUT, BarrierError, BarrierHandle, BlockedRequest};
 pub use compare::{ReplicaComparison, ReplicaMismatch};
 pub use handle::{ReplicaState, VolumeHandle, VolumeHandover, VolumeStatus};
+pub use point_in_time::{PointInTime, PointInTimeError, PointInTimeRequest, ScratchFile};
 pub use start::{ConnectedReplica, InSyncSet, InSyncSetChange, ReplicaConnector, VolumeStartError, VolumeStartParams};
 
 /// Tick interval while something is pending, in milliseconds; and while idle.
@@ -73,6 +77,8 @@ pub struct Volume {
     comparison: Option<(u64, watch::Sender<ReplicaComparison>)>,
     /// A new size that not all replicas have yet.
     resize: Option<PendingVolumeResize>,
+    barrier: Option<Barrier>,
+    last_barrier: u64,
 
     pending: BTreeMap<GuestIoId, PendingGuestIo>,
     /// Flushes that its owner asked for.
@@ -102,6 +108,8 @@ pub struct Volume {
     settled: Option<bool>,
     /// The caller that waits for it.
     finishing: Option<oneshot::Sender<bool>>,
+    /// No request of the guest has come since it was asked to finish.
+    is_finish_requested: bool,
     /// The reason why it can no longer be used.
     stopped: Option<MirrorStopReason>,
     /// It has all acknowledged writes, and only the right to write went elsewhere.
@@ -110,9 +118,16 @@ pub struct Volume {
     last_error: Option<String>,
 }
 
-/// A request of the guest.
+/// The receiver of a request's result.
+enum Requester {
+    Guest(pollux_disk::DiskOpTag),
+    /// The owner of the barrier.
+    Owner(oneshot::Sender<Result<DiskOpOutput, DiskError>>),
+}
+
+/// A request of the guest, or through the barrier.
 struct PendingGuestIo {
-    tag: pollux_disk::DiskOpTag,
+    requester: Requester,
     operation: DiskOp,
     read: Vec<ReadSegment>,
     /// The time at which it came, unless it waits for stable storage.
@@ -123,6 +138,11 @@ impl Volume {
     /// True after [`VolumeHandle::relinquish`], unless it had ended before.
     pub(crate) fn is_relinquished(&self) -> bool {
         self.relinquished
+    }
+
+    /// True if its replicas must get no further requests.
+    fn is_closed_to_new_work(&self) -> bool {
+        self.stopped.is_some() || self.peers.suspended || self.handing_over.is_some()
     }
 
     fn now(&self) -> Millis {
@@ -218,23 +238,53 @@ impl Volume {
             let _ = done.send(answer.is_ok());
             return;
         }
-        let Some(PendingGuestIo { tag, operation, read, since }) = self.pending.remove(&request) else { return };
+        let Some(PendingGuestIo { requester, operation, read, since }) = self.pending.remove(&request) else { return };
         if let Some(since) = since {
             self.throttle.record_latency(since.elapsed());
         }
-        let result = match answer {
+        let result = match &answer {
             Ok(()) if matches!(operation, DiskOp::Read { .. }) => Ok(DiskOpOutput::Read(read)),
             Ok(()) => Ok(DiskOpOutput::Done),
-            Err(failure) => {
-                tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
-                self.last_error = Some(failure.to_string());
-                Err(to_disk_error(&operation, &failure))
-            }
+            Err(failure) => Err(to_disk_error(&operation, failure)),
         };
-        if result.is_ok() {
-            self.last_error = None;
+        match requester {
+            Requester::Guest(tag) => {
+                let failure = answer.inspect_err(|failure| {
+                    tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
+                });
+                self.last_error = failure.err().map(|failure| failure.to_string());
+                self.done.push(DiskOpCompletion { tag, result });
+            }
+            // The caller may have stopped waiting.
+            Requester::Owner(reply) => drop(reply.send(result)),
         }
-        self.done.push(DiskOpCompletion { tag, result });
+    }
+
+    /// Notes a read, write or flush as pending, and returns the request for the mirror.
+    fn register(&mut self, requester: Requester, operation: DiskOp) -> GuestIoRequest {
+        let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
+        let modify = |change, durable: &bool| MirrorGuestIoKind::Modify { change, durable: *durable };
+        let (kind, range) = match &operation {
+            DiskOp::Read { offset, bytes } => (MirrorGuestIoKind::Read, span(*offset, u64::from(*bytes))),
+            DiskOp::Write { offset, data, durable } => {
+                (modify(WriteKind::Write, durable), span(*offset, data.len() as u64))
+            }
+            DiskOp::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
+                (modify(WriteKind::Zero { punch: *may_punch }, durable), span(*offset, *bytes))
+            }
+            DiskOp::Trim { offset, bytes, durable } => (modify(WriteKind::Trim, durable), span(*offset, *bytes)),
+            DiskOp::Flush => (MirrorGuestIoKind::Flush, 0..0),
+            DiskOp::BlockStatus { .. } => unreachable!("it is answered without the mirror"),
+        };
+        // It may have to wait, and the next tick notices that.
+        self.tick_soon();
+        self.settled = None;
+        self.last_request += 1;
+        let id = GuestIoId(self.last_request);
+        let is_timed = matches!(kind, MirrorGuestIoKind::Read | MirrorGuestIoKind::Modify { durable: false, .. });
+        let since = (is_timed && matches!(requester, Requester::Guest(_))).then(Instant::now);
+        self.pending.insert(id, PendingGuestIo { requester, operation, read: Vec::new(), since });
+        GuestIoRequest { id, kind, range }
     }
 
     fn on_reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply) {
@@ -316,6 +366,7 @@ impl Volume {
         self.last_tick = now;
         self.stop_unwatched_comparison();
         self.retry_resize();
+        self.expire_held_requests();
         self.apply(MirrorInput::Tick);
         // Credit that was not granted in its time expires: others are using the links.
         if self.peers.has_remote_resync(&self.mirror) {
@@ -350,39 +401,18 @@ impl BlockBackend for Volume {
     }
 
     fn submit(&mut self, tag: pollux_disk::DiskOpTag, operation: DiskOp) {
-        let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
-        let (kind, range) = match &operation {
-            DiskOp::Read { offset, bytes } => (MirrorGuestIoKind::Read, span(*offset, u64::from(*bytes))),
-            DiskOp::Write { offset, data, durable } => (
-                MirrorGuestIoKind::Modify { change: WriteKind::Write, durable: *durable },
-                span(*offset, data.len() as u64),
-            ),
-            DiskOp::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
-                let change = WriteKind::Zero { punch: *may_punch };
-                (MirrorGuestIoKind::Modify { change, durable: *durable }, span(*offset, *bytes))
-            }
-            DiskOp::Trim { offset, bytes, durable } => {
-                (MirrorGuestIoKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
-            }
-            DiskOp::Flush => (MirrorGuestIoKind::Flush, 0..0),
-            // "No data" would have to hold for all later reads; "maybe data" is always true.
-            DiskOp::BlockStatus { bytes, .. } => {
-                let result = Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes: *bytes, data: true }]));
-                return self.done.push(DiskOpCompletion { tag, result });
-            }
-        };
+        // "No data" would have to hold for all later reads; "maybe data" is always true.
+        if let DiskOp::BlockStatus { bytes, .. } = operation {
+            let result = Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes, data: true }]));
+            return self.done.push(DiskOpCompletion { tag, result });
+        }
+        self.is_finish_requested = false;
+        let request = self.register(Requester::Guest(tag), operation);
         if self.mirror.is_sealed() {
+            let kind = request.kind;
             tracing::info!(volume = self.name, ?kind, "a request after the handover waits for the guest's return");
         }
-        // It may have to wait, and the next tick notices that.
-        self.tick_soon();
-        self.settled = None;
-        self.last_request += 1;
-        let id = GuestIoId(self.last_request);
-        let since = matches!(kind, MirrorGuestIoKind::Read | MirrorGuestIoKind::Modify { durable: false, .. })
-            .then(Instant::now);
-        self.pending.insert(id, PendingGuestIo { tag, operation, read: Vec::new(), since });
-        self.events.push_back(MirrorInput::Request(GuestIoRequest { id, kind, range }));
+        self.admit(request);
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {

@@ -123,6 +123,9 @@ pub enum VolumeStartError {
         /// The reason for each in-sync replica.
         reason: Vec<(ReplicaId, String)>,
     },
+    /// It was deleted while it was being opened.
+    #[error("volume {0} was deleted")]
+    Deleted(String),
     /// The guest is live, and writes that it had not flushed are lost, or may be.
     #[error("volume {volume}: {source}")]
     Takeover {
@@ -192,6 +195,8 @@ impl Volume {
             throttle: ResyncThrottle::new(),
             comparison: None,
             resize: None,
+            barrier: None,
+            last_barrier: 0,
             pending: BTreeMap::new(),
             flushes: BTreeMap::new(),
             last_request: 0,
@@ -209,6 +214,7 @@ impl Volume {
             taking_back: None,
             settled: None,
             finishing: None,
+            is_finish_requested: false,
             stopped: None,
             relinquished: false,
             last_error: None,

@@ -2,7 +2,10 @@
 
 use pollux_mirror::{ChangeId, EXTENT_BYTES, VolumeChunkSet};
 
-use super::*;
+use super::{
+    point_in_time::{request, scratch},
+    *,
+};
 
 const WRITTEN: u64 = 2 * EXTENT_BYTES + 8192;
 
@@ -14,9 +17,19 @@ fn chunk_at(offset: u64) -> VolumeChunkSet {
     VolumeChunkSet::covering(&(offset..offset + 1))
 }
 
+/// Starts tracking under `id`, and returns the changes since `base`.
+async fn track(
+    volume: &mut Volume,
+    handle: &VolumeHandle,
+    id: ChangeId,
+    base: Option<ChangeId>,
+) -> Option<VolumeChunkSet> {
+    Some(poll_while(volume, handle.point_in_time(request(id, base), scratch(0))).await?.changed().clone())
+}
+
 /// Starts backup `point`, and returns what it has to read after backup `base`.
 async fn changed(volume: &mut Volume, handle: &VolumeHandle, base: u64, point: u64) -> VolumeChunkSet {
-    poll_while(volume, handle.track_changes(backup(point), Some(backup(base)))).await.expect("it is in use")
+    track(volume, handle, backup(point), Some(backup(base))).await.expect("it is in use")
 }
 
 /// A volume with a write before backup 1, and one after it.
@@ -32,15 +45,21 @@ async fn written_after_backup() -> (VolumeFixture, Volume, VolumeHandle) {
 async fn failed_backup_loses_no_change_and_older_bitmaps_are_dropped() {
     let (_fixture, mut volume, handle) = written_after_backup().await;
     let elsewhere = ChangeId { target: 2, point: 1 };
-    poll_while(&mut volume, handle.track_changes(elsewhere, None)).await.unwrap();
+    track(&mut volume, &handle, elsewhere, None).await.unwrap();
     assert_eq!(changed(&mut volume, &handle, 1, 2).await, chunk_at(WRITTEN));
     assert_eq!(changed(&mut volume, &handle, 1, 3).await, chunk_at(WRITTEN), "backup 2 has failed");
     write(&mut volume, 0, 3, 512).await.unwrap();
     assert_eq!(changed(&mut volume, &handle, 3, 4).await, chunk_at(0));
     assert_eq!(changed(&mut volume, &handle, 1, 5).await.bytes(), SIZE);
 
-    let next = handle.track_changes(ChangeId { point: 2, ..elsewhere }, Some(elsewhere));
-    assert_eq!(poll_while(&mut volume, next).await, Some(chunk_at(0)), "another target's bitmap stays");
+    let next = track(&mut volume, &handle, ChangeId { point: 2, ..elsewhere }, Some(elsewhere)).await;
+    assert_eq!(next, Some(chunk_at(0)), "another target's bitmap stays");
+
+    let removed = ChangeId { target: 3, point: 1 };
+    track(&mut volume, &handle, removed, None).await.unwrap();
+    changed(&mut volume, &handle, 5, 6).await;
+    let next = track(&mut volume, &handle, ChangeId { point: 2, ..removed }, Some(removed)).await;
+    assert_eq!(next.unwrap().bytes(), SIZE, "that of an unknown target does not");
 }
 
 #[tokio::test]
@@ -57,7 +76,7 @@ async fn changed_blocks_are_exact_after_a_stop() {
 async fn changed_blocks_are_exact_after_a_migration() {
     let (fixture, mut source, handle) = written_after_backup().await;
     let handover = poll_while(&mut source, handle.hand_over()).await;
-    assert_eq!(poll_while(&mut source, handle.track_changes(backup(2), None)).await, None, "it was handed over");
+    assert_eq!(track(&mut source, &handle, backup(2), None).await, None, "it was handed over");
     fixture.restart("boot").await;
     let (mut volume, handle) = fixture.start_after(handover).await.unwrap();
     assert_eq!(changed(&mut volume, &handle, 1, 3).await, chunk_at(WRITTEN));

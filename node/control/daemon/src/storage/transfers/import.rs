@@ -133,13 +133,15 @@ impl DaemonApiService {
     }
 
     /// Creates a volume, recording it in `journal` first.
-    pub(super) async fn new_volume(
+    pub(crate) async fn new_volume(
         &self,
         create: Command,
         journal: &mut VmCreationJournal,
     ) -> Result<VolumeId, ApiError> {
         let proposal = proposal(&self.0, self.0.minter().next_id(), create);
-        if let Command::CreateVolume { name, .. } = &proposal.command {
+        if let Command::CreateVolume { name, .. }
+        | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
+        {
             journal.add(name, proposal.at).await?;
         }
         let (outcome, index) = submit(&self.0, proposal, None).await?;

@@ -44,7 +44,7 @@ pub(crate) struct VmCreationJournal {
 
 impl VmCreationJournal {
     /// Starts a journal. Nothing is written until a volume is [added](Self::add).
-    pub(super) fn new(dir: &StateDir, id: OpId, vm: &str) -> Self {
+    pub(crate) fn new(dir: &StateDir, id: OpId, vm: &str) -> Self {
         let path = dir.creation_journals().join(id.to_string()).with_extension(EXTENSION);
         Self { path, pending: UnfinishedVmCreation { vm: vm.to_owned(), volumes: BTreeMap::new() } }
     }
@@ -60,7 +60,7 @@ impl VmCreationJournal {
     }
 
     /// Ends the journal with the result of its job. A failure deletes the created volumes, unless attached to a VM.
-    pub(super) async fn close(self, daemon: &DaemonContext, result: Result<(), ApiError>) -> Result<(), ApiError> {
+    pub(crate) async fn close(self, daemon: &DaemonContext, result: Result<(), ApiError>) -> Result<(), ApiError> {
         let is_done = match &result {
             Ok(()) => true,
             // After an unknown outcome a volume may still appear, so the next daemon checks again.

@@ -42,7 +42,7 @@ pub(super) struct NewVmVolumePlan {
 
 impl DaemonApiService {
     /// The pools for the volumes of a new VM whose user names none.
-    pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
+    pub(crate) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
         choose_pools(&self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
     }
 

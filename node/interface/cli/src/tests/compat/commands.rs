@@ -9,6 +9,22 @@ use crate::{Cli, exit::CliExit};
 /// What each command prints with `-o json`, named as in [`super::json_objects`]. A flag that changes the output gets its own
 /// entry.
 pub(super) const PRINTED: &[(&str, &str)] = &[
+    ("backup cancel", "backup-task"),
+    ("backup create", "backup-task"),
+    ("backup delete", "backup"),
+    ("backup get", "copied-from-backup"),
+    ("backup job create", "backup-job"),
+    ("backup job delete", "backup-job"),
+    ("backup job list", "list of backup-job"),
+    ("backup job pause", "backup-job"),
+    ("backup job resume", "backup-job"),
+    ("backup job run", "backup-job"),
+    ("backup job set", "backup-job"),
+    ("backup list", "list of backup"),
+    ("backup prove", "backup-task"),
+    ("backup restore", "restored-vm"),
+    ("backup show", "backup-detail"),
+    ("backup tasks", "list of backup-task"),
     ("chaos abort", "chaos"),
     ("chaos allow", "chaos"),
     ("chaos inject", "fault"),
@@ -147,6 +163,20 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("volume replica remove", "volume"),
     ("volume show", "volume"),
     ("volume verify", "verification"),
+    ("repo add", "repository-check"),
+    ("repo check", "repository-check"),
+    ("repo confirm", "repository"),
+    ("repo key", "recovery-sheet"),
+    ("repo list", "list of repository"),
+    ("repo prune", "backup-task"),
+    ("repo remove", "repository"),
+    ("repo set", "repository-check"),
+    ("repo verify", "backup-task"),
+    ("vm undelete", "list of deleted"),
+    ("vm undelete OLD", "vm"),
+    ("volume purge", "recycle-bin"),
+    ("volume undelete", "list of deleted"),
+    ("volume undelete OLD", "volume"),
 ];
 
 pub(super) fn current() -> ApiContract {

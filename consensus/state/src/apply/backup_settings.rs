@@ -1,0 +1,228 @@
+//! Adds, changes and removes repositories and backup jobs.
+
+use alloc::{format, string::String};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{
+    backup::{
+        BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId, RepositorySettings,
+        VmSelection,
+    },
+    command::{ApplyOutcome, BackupCommand, Refusal},
+    limits::{
+        BACKUP_JOB_VMS_MAX, BACKUP_JOBS_MAX, BACKUP_OVERDUE_MS, BACKUP_SETTING_MAX, OBJECT_LOCK_MS, POOL_PATH_MAX,
+        PROOF_TIMEOUT_MS, REPOSITORIES_MAX, REPOSITORY_TIMEOUT_MS,
+    },
+    text_sanitizing::{duration, list},
+    validation::check_name,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn apply_backup_command(&mut self, command: &BackupCommand) -> ApplyResult {
+        match command {
+            BackupCommand::AddRepository { name, settings } => self.add_repository(name, settings),
+            BackupCommand::ChangeRepository { repository, expect, settings } => {
+                self.change_repository(*repository, expect, settings)
+            }
+            BackupCommand::RemoveRepository { repository } => self.remove_repository(*repository),
+            BackupCommand::CreateBackupJob { name, settings } => self.create_backup_job(name, settings),
+            BackupCommand::ChangeBackupJob { job, settings } => self.change_backup_job(*job, settings),
+            BackupCommand::DeleteBackupJob { job } => self.delete_backup_job(*job),
+            BackupCommand::BeginBackupRun { job, due } => self.begin_backup_run(*job, *due),
+            BackupCommand::QueueBackupTask { repository, vm, work } => self.queue_backup_task(*repository, *vm, work),
+            BackupCommand::RetryBackupTask { task } => self.retry_backup_task(*task),
+            BackupCommand::ClaimBackupTask { task, incarnation } => self.claim_backup_task(*task, *incarnation),
+            BackupCommand::EndBackupTask { task, incarnation, result } => {
+                self.report_backup_task(*task, *incarnation, result)
+            }
+            BackupCommand::CancelBackupTask { task } => self.cancel_backup_task(*task),
+            BackupCommand::RestoreVolume { name, size, pools, restore } => {
+                self.restore_volume(name, *size, pools, restore)
+            }
+            BackupCommand::RecordRestored { volume, generation, units, failure } => {
+                self.record_restored(*volume, *generation, units, failure.as_deref())
+            }
+            BackupCommand::RestoreVm { spec, home, desired, original } => {
+                self.restore_vm(spec, *home, *desired, *original)
+            }
+        }
+    }
+
+    pub(super) fn repository(&self, id: RepositoryId) -> Result<&BackupRepository, Refusal> {
+        self.state.backups.repositories.get(&id).ok_or(Refusal::NoSuchRepository)
+    }
+
+    pub(super) fn writable_repository(&self, id: RepositoryId) -> Result<&BackupRepository, Refusal> {
+        let repository = self.repository(id)?;
+        if repository.settings.read_only {
+            let name = &repository.name;
+            let why =
+                format!("repository {name} is read-only; use another, or `pollux repo set {name} --read-only=no`");
+            return Err(Refusal::backup(why));
+        }
+        Ok(repository)
+    }
+
+    pub(super) fn backup_job(&self, id: BackupJobId) -> Result<&BackupJob, Refusal> {
+        self.state.backups.jobs.get(&id).ok_or(Refusal::NoSuchBackupJob)
+    }
+
+    fn add_repository(&mut self, name: &str, settings: &RepositorySettings) -> ApplyResult {
+        check_name("repository", name)?;
+        self.check_repository(None, settings)?;
+        let backups = &mut self.state.backups;
+        if backups.repository_named(name).is_some() {
+            return Err(Refusal::NameTaken(name.into()));
+        }
+        if backups.repositories.len() >= REPOSITORIES_MAX {
+            return Err(Refusal::full("repositories", REPOSITORIES_MAX));
+        }
+        backups.last_id += 1;
+        let (id, added, settings) = (RepositoryId(backups.last_id), self.proposal.at, settings.clone());
+        let text = format!("repository {name} was added: {}", settings.location);
+        backups
+            .repositories
+            .insert(id, BackupRepository { id, name: name.into(), settings, added, locked_until: None });
+        self.done_with_event(text)
+    }
+
+    fn change_repository(
+        &mut self,
+        id: RepositoryId,
+        expect: &RepositorySettings,
+        settings: &RepositorySettings,
+    ) -> ApplyResult {
+        let old = self.repository(id)?;
+        if old.settings != *expect {
+            return Err(Refusal::backup(format!("repository {} was changed in the meantime; try again", old.name)));
+        }
+        self.check_repository(Some(id), settings)?;
+        if settings.read_only {
+            self.check_no_jobs(old)?;
+            self.remove_backup_tasks(|task| task.repository == id && task.succeeded().is_none());
+        }
+        let old = self.repository(id)?;
+        let locked_until = old.locked_until.filter(|_| old.settings.location == settings.location);
+        let new = BackupRepository { settings: settings.clone(), locked_until, ..old.clone() };
+        let text = format!("repository {} was changed", new.name);
+        self.state.backups.repositories.insert(id, new);
+        self.done_with_event(text)
+    }
+
+    fn check_repository(&self, id: Option<RepositoryId>, settings: &RepositorySettings) -> Result<(), Refusal> {
+        check_text("location", &settings.location, POOL_PATH_MAX)?;
+        check_duration("timeout", settings.timeout_ms, &REPOSITORY_TIMEOUT_MS)?;
+        settings.object_lock_ms.map_or(Ok(()), |lock| check_duration("lock", lock, &OBJECT_LOCK_MS))?;
+        if settings.as_of.is_some() && !settings.read_only {
+            return Err(Refusal::invalid("as-of", "a view of an earlier time is always read-only"));
+        }
+        // Each name would be pruned without regard to the other's backups.
+        let is_twin = |other: &&BackupRepository| {
+            let is_written = !(settings.read_only || other.settings.read_only);
+            Some(other.id) != id && other.settings.location == settings.location && is_written
+        };
+        let Some(twin) = self.state.backups.repositories.values().find(is_twin) else { return Ok(()) };
+        Err(Refusal::invalid("location", format!("it is repository {} already", twin.name)))
+    }
+
+    fn check_no_jobs(&self, repository: &BackupRepository) -> Result<(), Refusal> {
+        let jobs = self.state.backups.jobs.values().filter(|job| job.settings.repository == repository.id);
+        match list(jobs.map(|job| job.name.as_str())) {
+            jobs if jobs.is_empty() => Ok(()),
+            jobs => Err(Refusal::backup(format!(
+                "repository {} is the destination of backup job {jobs}; change or delete the job first",
+                repository.name
+            ))),
+        }
+    }
+
+    fn remove_repository(&mut self, id: RepositoryId) -> ApplyResult {
+        let repository = self.repository(id)?;
+        self.check_no_jobs(repository)?;
+        let name = repository.name.clone();
+        if let Some((volume, _)) = self.state.restoring_volumes().find(|(_, restore)| restore.repository == id) {
+            let why = format!("it is being restored from repository {name}; wait for that, or delete the volume");
+            return Err(Refusal::volume(volume, why));
+        }
+        self.state.backups.repositories.remove(&id);
+        self.remove_backup_tasks(|task| task.repository == id);
+        self.done_with_event(format!("repository {name} was removed; its backups stay"))
+    }
+
+    fn create_backup_job(&mut self, name: &str, settings: &BackupJobSettings) -> ApplyResult {
+        check_name("job", name)?;
+        self.check_backup_job(settings)?;
+        let backups = &mut self.state.backups;
+        if backups.job_named(name).is_some() {
+            return Err(Refusal::NameTaken(name.into()));
+        }
+        if backups.jobs.len() >= BACKUP_JOBS_MAX {
+            return Err(Refusal::full("backup jobs", BACKUP_JOBS_MAX));
+        }
+        backups.last_id += 1;
+        let (id, last_due) = (BackupJobId(backups.last_id), self.proposal.at);
+        backups.jobs.insert(id, BackupJob { id, name: name.into(), settings: settings.clone(), last_due });
+        self.done_with_event(format!("backup job {name} was created"))
+    }
+
+    fn change_backup_job(&mut self, id: BackupJobId, settings: &BackupJobSettings) -> ApplyResult {
+        let old = self.backup_job(id)?;
+        self.check_backup_job(settings)?;
+        // A new schedule has missed no run. This also recovers from a run that a wrong clock put into the future.
+        let timing = |it: &BackupJobSettings| (it.schedule.clone(), it.zone.clone(), it.paused);
+        let last_due = if timing(&old.settings) == timing(settings) { old.last_due } else { self.proposal.at };
+        let new = BackupJob { settings: settings.clone(), last_due, ..old.clone() };
+        let text = format!("backup job {} was changed", new.name);
+        self.state.backups.jobs.insert(id, new);
+        self.remove_backup_tasks(|task| {
+            let is_kept = task.repository == settings.repository && task.vm.is_some_and(|vm| settings.vms.contains(vm));
+            task.job == Some(id) && !(is_kept && (task.is_backup() || settings.proof.is_some()))
+        });
+        self.done_with_event(text)
+    }
+
+    fn check_backup_job(&self, settings: &BackupJobSettings) -> Result<(), Refusal> {
+        self.writable_repository(settings.repository)?;
+        let (VmSelection::AllExcept(vms) | VmSelection::Only(vms)) = &settings.vms;
+        if vms.len() > BACKUP_JOB_VMS_MAX {
+            return Err(Refusal::invalid("vms", format!("a job names at most {BACKUP_JOB_VMS_MAX}; use `all`")));
+        }
+        for (what, text) in [("schedule", &settings.schedule), ("zone", &settings.zone), ("keep", &settings.keep)] {
+            check_text(what, text, BACKUP_SETTING_MAX)?;
+        }
+        check_duration("overdue-after", settings.overdue_after_ms, &BACKUP_OVERDUE_MS)?;
+        settings.proof.as_ref().map_or(Ok(()), check_proof)
+    }
+
+    fn delete_backup_job(&mut self, id: BackupJobId) -> ApplyResult {
+        let text = format!("backup job {} was deleted; its backups stay", self.backup_job(id)?.name);
+        self.state.backups.jobs.remove(&id);
+        self.remove_backup_tasks(|task| task.job == Some(id));
+        self.done_with_event(text)
+    }
+
+    fn done_with_event(&mut self, text: String) -> ApplyResult {
+        self.event(EventSubject::default(), text);
+        Ok(ApplyOutcome::Done)
+    }
+}
+
+pub(super) fn check_proof(proof: &ProofSettings) -> Result<(), Refusal> {
+    check_duration("prove-timeout", proof.timeout_ms, &PROOF_TIMEOUT_MS)?;
+    proof.check.as_deref().map_or(Ok(()), |check| check_text("check", check, BACKUP_SETTING_MAX))
+}
+
+fn check_text(what: &str, text: &str, max: usize) -> Result<(), Refusal> {
+    if text.is_empty() || text.len() > max || text.chars().any(char::is_control) {
+        return Err(Refusal::invalid(what, format!("give one line of 1 to {max} bytes")));
+    }
+    Ok(())
+}
+
+fn check_duration(what: &str, ms: u64, allowed: &core::ops::RangeInclusive<u64>) -> Result<(), Refusal> {
+    if allowed.contains(&ms) {
+        return Ok(());
+    }
+    let [given, min, max] = [ms, *allowed.start(), *allowed.end()].map(duration);
+    Err(Refusal::invalid(what, format!("{given}; give {min} to {max}")))
+}

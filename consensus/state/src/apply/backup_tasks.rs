@@ -1,0 +1,287 @@
+//! Queues backup tasks, gives each its turn, and records the results.
+
+use alloc::{format, string::String, vec::Vec};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier, backup_settings::check_proof};
+use crate::{
+    ClusterState, UnixMs,
+    backup::{BackupJobId, BackupTask, BackupTaskId, BackupTaskResult, BackupTaskTerm, BackupWork, RepositoryId},
+    command::{ApplyOutcome, Refusal},
+    id::{Incarnation, NodeId, Owner, VmId},
+    limits::{BACKUP_ATTEMPTS_MAX, BACKUP_TASKS_MAX, NAME_MAX, REPOSITORY_TASKS_MAX},
+    text_sanitizing::{clip, sanitize},
+    vm::Vm,
+};
+
+impl ClusterState {
+    /// The host that is to run a task: the VM's for a backup, otherwise any that is up.
+    #[must_use]
+    pub fn backup_task_host(&self, task: &BackupTask) -> Option<NodeId> {
+        if task.is_backup() {
+            return self.vms.get(&task.vm?).map(Vm::location);
+        }
+        let is_up = |node: &&crate::node::Node| {
+            !node.witness && node.incarnation != Incarnation::default() && !self.availability.down.contains(&node.id)
+        };
+        self.nodes.get(&task.node).filter(is_up).or_else(|| self.nodes.values().find(is_up)).map(|node| node.id)
+    }
+
+    /// True if a daemon has claimed the task and, as far as the log knows, still works on it.
+    #[must_use]
+    pub fn is_backup_task_running(&self, task: &BackupTask) -> bool {
+        task.runner.filter(|_| task.ended.is_none()).is_some_and(|runner| {
+            let is_alive = self.is_current(runner) && !self.availability.down.contains(&runner.node);
+            is_alive && self.backup_task_host(task) == Some(runner.node)
+        })
+    }
+
+    /// The reason why a task cannot begin now.
+    #[must_use]
+    pub fn backup_task_blocker(&self, task: &BackupTask) -> Option<&'static str> {
+        if let Some(vm) = task.vm.filter(|_| task.is_backup()).and_then(|vm| self.vms.get(&vm)) {
+            if self.availability.down.contains(&vm.location()) {
+                return Some("the VM's host is down");
+            }
+            if vm.display_phase().migration().is_some() {
+                return Some("the VM is migrating");
+            }
+            if self.restoring_volume_of(&vm.spec).is_some() {
+                return Some("the VM is being restored");
+            }
+        }
+        let claimed = self.backups.tasks.find(BackupTaskTerm::Claimed);
+        let mut in_repository = 0;
+        for other in claimed.filter(|other| other.id != task.id && self.is_backup_task_running(other)) {
+            if other.vm == task.vm && other.is_backup() && task.is_backup() {
+                return Some("another backup of the VM is running");
+            }
+            if other.repository == task.repository {
+                in_repository += 1;
+                if other.work == BackupWork::Prune {
+                    return Some("the repository is being pruned");
+                }
+            }
+        }
+        // A prune has no priority: behind one long backup it would hold up all the others.
+        let limit = if task.work == BackupWork::Prune { 1 } else { REPOSITORY_TASKS_MAX };
+        (in_repository >= limit).then_some("the repository is busy")
+    }
+
+    /// A task in words: `the backup of VM web to vault`.
+    #[must_use]
+    pub fn describe_backup_task(&self, task: &BackupTask) -> String {
+        let repository = self.backups.repository_name(task.repository);
+        let vm = task.vm.and_then(|vm| self.vms.get(&vm)).map(|vm| format!(" of VM {}", vm.spec.name));
+        let vm = vm.unwrap_or_default();
+        match task.work {
+            BackupWork::Backup { .. } => format!("the backup{vm} to {repository}"),
+            BackupWork::Prove { backup, .. } => format!("the restore test of backup {:08x}{vm}", backup >> 32),
+            BackupWork::Prune => format!("the pruning of repository {repository}"),
+            BackupWork::Verify { .. } => format!("the verification of repository {repository}"),
+        }
+    }
+}
+
+impl LogEntryApplier<'_> {
+    pub(super) fn begin_backup_run(&mut self, id: BackupJobId, due: Option<UnixMs>) -> ApplyResult {
+        let job = self.backup_job(id)?.clone();
+        if due.is_some_and(|due| job.settings.paused || (self.rules.one_run_per_due_time && due <= job.last_due)) {
+            return Err(Refusal::backup(format!(
+                "this run of backup job {} has begun, or the job is paused",
+                job.name
+            )));
+        }
+        let is_pending = |vm: &Vm| {
+            let mut tasks = self.state.backups.tasks_of(Some(vm.id));
+            tasks.any(|task| task.job == Some(id) && task.is_backup() && task.ended.is_none())
+        };
+        let wanted = |vm: &&Vm| job.settings.vms.contains(vm.id) && !self.state.is_test_vm(vm) && !is_pending(vm);
+        let vms: Vec<VmId> = self.state.vms.values().filter(wanted).map(|vm| vm.id).collect();
+        self.reserve_backup_tasks(vms.len())?;
+        let work = BackupWork::Backup { full: false, proof: job.settings.proof.clone() };
+        for vm in &vms {
+            self.insert_backup_task(job.settings.repository, Some(*vm), Some(id), work.clone());
+        }
+        if let Some((job, due)) = self.state.backups.jobs.get_mut(&id).zip(due) {
+            job.last_due = due;
+        }
+        let count = if vms.len() == 1 { "1 VM".into() } else { format!("{} VMs", vms.len()) };
+        self.event(EventSubject::default(), format!("backup job {} has begun, for {count}", job.name));
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// A request for work that is queued already gets that task.
+    pub(super) fn queue_backup_task(
+        &mut self,
+        repository: RepositoryId,
+        vm: Option<VmId>,
+        work: &BackupWork,
+    ) -> ApplyResult {
+        vm.map(|vm| self.vm(vm)).transpose()?;
+        match work {
+            BackupWork::Backup { .. } if vm.is_none() => return Err(Refusal::invalid("vm", "a backup needs one")),
+            BackupWork::Verify { percent: 101.. } => return Err(Refusal::invalid("percent", "give 0 to 100")),
+            BackupWork::Backup { proof: Some(proof), .. } | BackupWork::Prove { proof, .. } => check_proof(proof)?,
+            BackupWork::Backup { proof: None, .. } | BackupWork::Prune | BackupWork::Verify { .. } => {}
+        }
+        if matches!(work, BackupWork::Prove { .. }) {
+            self.repository(repository)?;
+        } else {
+            self.writable_repository(repository)?;
+        }
+        let is_same = |it: &&BackupTask| (it.repository, it.job, &it.work) == (repository, None, work);
+        let queued = self.state.backups.tasks_of(vm).filter(is_same).find(|it| it.ended.is_none() && it.attempts == 0);
+        if let Some(queued) = queued {
+            return Ok(ApplyOutcome::TaskQueued(queued.id));
+        }
+        self.reserve_backup_tasks(1)?;
+        Ok(ApplyOutcome::TaskQueued(self.insert_backup_task(repository, vm, None, work.clone())))
+    }
+
+    pub(super) fn retry_backup_task(&mut self, id: BackupTaskId) -> ApplyResult {
+        let failed = self.backup_task(id)?.clone();
+        let is_followed = self.state.backups.tasks_of(failed.vm).any(|it| it.id > id && it.is_same_series(&failed));
+        if failed.failure().is_none() || is_followed {
+            return Err(Refusal::backup(format!("task {} has not failed, or was repeated already", id.0)));
+        }
+        self.writable_repository(failed.repository)?;
+        self.reserve_backup_tasks(1)?;
+        let retry = self.insert_backup_task(failed.repository, failed.vm, failed.job, failed.work);
+        if let Some(task) = self.state.backups.tasks.get_mut(&retry) {
+            task.retries = failed.retries.saturating_add(1);
+        }
+        Ok(ApplyOutcome::TaskQueued(retry))
+    }
+
+    pub(super) fn claim_backup_task(&mut self, id: BackupTaskId, incarnation: Incarnation) -> ApplyResult {
+        let (task, runner) = (self.active_backup_task(id)?, Owner { node: self.proposal.by, incarnation });
+        if !self.state.is_current(runner) || self.state.backup_task_host(task) != Some(runner.node) {
+            return Err(Refusal::backup(format!("task {} is not for {runner}", id.0)));
+        }
+        if let Some(blocker) = self.state.backup_task_blocker(task) {
+            return Err(Refusal::backup(blocker));
+        }
+        if task.attempts >= BACKUP_ATTEMPTS_MAX {
+            let reason = format!("it was interrupted {BACKUP_ATTEMPTS_MAX} times; see `pollux events`");
+            self.end_backup_task(id, BackupTaskResult::Failed { code: "operation_failed".into(), reason })?;
+        } else if let Some(task) = self.state.backups.tasks.get_mut(&id) {
+            (task.node, task.runner, task.attempts) = (runner.node, Some(runner), task.attempts + 1);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn report_backup_task(
+        &mut self,
+        id: BackupTaskId,
+        incarnation: Incarnation,
+        result: &BackupTaskResult,
+    ) -> ApplyResult {
+        let runner = Owner { node: self.proposal.by, incarnation };
+        if self.active_backup_task(id)?.runner != Some(runner) {
+            return Err(Refusal::backup(format!("task {} is not claimed by {runner}", id.0)));
+        }
+        let mut result = result.clone();
+        if let BackupTaskResult::Failed { code, reason } = &mut result {
+            (*code, *reason) = (clip(code, NAME_MAX), sanitize(reason));
+        }
+        self.end_backup_task(id, result)
+    }
+
+    pub(super) fn cancel_backup_task(&mut self, id: BackupTaskId) -> ApplyResult {
+        self.end_backup_task(id, BackupTaskResult::Cancelled)
+    }
+
+    fn end_backup_task(&mut self, id: BackupTaskId, result: BackupTaskResult) -> ApplyResult {
+        let task = BackupTask { ended: Some((self.proposal.at, result)), ..self.active_backup_task(id)?.clone() };
+        let is_outdated = |old: &&BackupTask| {
+            let is_last_success = old.succeeded().is_some() && task.succeeded().is_none();
+            old.ended.is_some() && old.is_same_series(&task) && !is_last_success
+        };
+        let outdated: Vec<_> = self.state.backups.tasks_of(task.vm).filter(is_outdated).map(|old| old.id).collect();
+        outdated.iter().for_each(|old| drop(self.state.backups.tasks.remove(old)));
+        self.state.backups.tasks.insert(id, task.clone());
+
+        let how = match (task.succeeded(), task.failure()) {
+            (Some(_), _) => "has succeeded".into(),
+            (None, Some((_, reason))) => format!("has failed: {reason}"),
+            (None, None) => "was cancelled".into(),
+        };
+        let subject = EventSubject { node: Some(task.node), vm: task.vm, ..EventSubject::default() };
+        self.event(subject, format!("{} {how}", self.state.describe_backup_task(&task)));
+        if let Some(report) = task.report() {
+            if self.repository(task.repository).is_ok_and(|it| it.locked_until < report.locked_until)
+                && let Some(repository) = self.state.backups.repositories.get_mut(&task.repository)
+            {
+                repository.locked_until = report.locked_until;
+            }
+            self.queue_proof(&task, report.backup);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Queues the restore test of a new backup. It replaces the test of an older one that has not begun.
+    fn queue_proof(&mut self, task: &BackupTask, backup: u64) {
+        let BackupWork::Backup { proof: Some(proof), .. } = &task.work else { return };
+        let has_disks = task.vm.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| !vm.spec.disks.is_empty());
+        if !has_disks && task.job.is_some() {
+            return;
+        }
+        let is_waiting = |it: &&BackupTask| {
+            let is_proof = matches!(it.work, BackupWork::Prove { .. });
+            is_proof && it.job.is_some() && it.job == task.job && it.attempts == 0 && it.ended.is_none()
+        };
+        let waiting = self.state.backups.tasks_of(task.vm).find(is_waiting).map(|it| it.id);
+        waiting.iter().for_each(|old| drop(self.state.backups.tasks.remove(old)));
+        if self.reserve_backup_tasks(1).is_ok() {
+            let work = BackupWork::Prove { backup, proof: proof.clone() };
+            self.insert_backup_task(task.repository, task.vm, task.job, work);
+        }
+    }
+
+    fn backup_task(&self, id: BackupTaskId) -> Result<&BackupTask, Refusal> {
+        self.state.backups.tasks.get(&id).ok_or(Refusal::NoSuchBackupTask(id))
+    }
+
+    fn active_backup_task(&self, id: BackupTaskId) -> Result<&BackupTask, Refusal> {
+        let task = self.backup_task(id)?;
+        if task.ended.is_some() { Err(Refusal::backup(format!("task {} has already ended", id.0))) } else { Ok(task) }
+    }
+
+    /// Makes room for more tasks, by forgetting the oldest results.
+    fn reserve_backup_tasks(&mut self, count: usize) -> Result<(), Refusal> {
+        let tasks = &mut self.state.backups.tasks;
+        let excess = (tasks.len() + count).saturating_sub(BACKUP_TASKS_MAX);
+        let ended: Vec<_> = tasks.values().filter(|it| it.ended.is_some()).take(excess).map(|it| it.id).collect();
+        if ended.len() < excess {
+            return Err(Refusal::full("backup tasks", BACKUP_TASKS_MAX));
+        }
+        ended.iter().for_each(|id| drop(tasks.remove(id)));
+        Ok(())
+    }
+
+    fn insert_backup_task(
+        &mut self,
+        repository: RepositoryId,
+        vm: Option<VmId>,
+        job: Option<BackupJobId>,
+        work: BackupWork,
+    ) -> BackupTaskId {
+        self.state.backups.last_task += 1;
+        let (id, queued, node) = (BackupTaskId(self.state.backups.last_task), self.proposal.at, self.proposal.by);
+        let (runner, attempts, retries, ended) = (None, 0, 0, None);
+        let task = BackupTask { id, repository, vm, job, work, queued, node, runner, attempts, retries, ended };
+        self.state.backups.tasks.insert(id, task);
+        id
+    }
+
+    /// Their runners stop.
+    pub(super) fn remove_backup_tasks(&mut self, matches: impl Fn(&BackupTask) -> bool) {
+        let ids: Vec<_> = self.state.backups.tasks.values().filter(|it| matches(it)).map(|it| it.id).collect();
+        ids.iter().for_each(|id| drop(self.state.backups.tasks.remove(id)));
+    }
+
+    pub(super) fn remove_backup_tasks_of(&mut self, vm: VmId) {
+        let ids: Vec<_> = self.state.backups.tasks_of(Some(vm)).map(|it| it.id).collect();
+        ids.iter().for_each(|id| drop(self.state.backups.tasks.remove(id)));
+    }
+}

@@ -1,0 +1,149 @@
+//! Deletes VMs and volumes so that they can be undeleted, and purges them.
+
+use alloc::{collections::BTreeSet, format, string::ToString, vec::Vec};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VmTerm};
+use crate::{
+    command::{ApplyOutcome, RecycleBinCommand, Refusal},
+    id::MacAddr,
+    id::{Generation, NodeId, PoolId, VmId, VolumeId},
+    limits::{VMS_MAX, VOLUMES_MAX},
+    recycle_bin::Deleted,
+    validation::check_name,
+    vm::{DiskRole, HotpluggableDevice, Vm, VmSpec},
+    volume::Volume,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn apply_recycle_bin_command(&mut self, command: &RecycleBinCommand) -> ApplyResult {
+        match command {
+            RecycleBinCommand::RecycleVm { vm } => self.recycle_vm(*vm)?,
+            RecycleBinCommand::RecycleVolume { volume, expect } => self.recycle_volume(*volume, *expect)?,
+            RecycleBinCommand::UndeleteVm { vm, name, home, spare_macs } => {
+                self.undelete_vm(*vm, name, *home, spare_macs)?
+            }
+            RecycleBinCommand::UndeleteVolume { volume, name } => self.undelete_volume(*volume, name)?,
+            RecycleBinCommand::Purge { vms, volumes } => {
+                vms.iter().for_each(|vm| drop(self.state.recycle_bin.vms.remove(vm)));
+                self.purge_volumes(volumes);
+            }
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn recycle_vm(&mut self, id: VmId) -> Result<(), Refusal> {
+        let object = self.vm(id)?.clone();
+        self.delete_vm(id)?;
+        self.state.recycle_bin.vms.insert(id, Deleted { at: self.proposal.at, object });
+        Ok(())
+    }
+
+    fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
+        let mut object = self.volume(id)?.clone();
+        self.delete_volume(id, expect)?;
+        let is_whole = !object.incomplete && object.restore.is_none() && object.pending_replicas().next().is_none();
+        if is_whole && object.snapshot.is_none() {
+            // A node may still hold it for a resync.
+            object.bump_generation();
+            self.state.recycle_bin.volumes.insert(id, Deleted { at: self.proposal.at, object });
+        } else {
+            self.purge_vms_with(&[id].into());
+        }
+        Ok(())
+    }
+
+    fn undelete_vm(&mut self, id: VmId, name: &str, home: NodeId, spare_macs: &[MacAddr]) -> Result<(), Refusal> {
+        let deleted = self.state.recycle_bin.vms.get(&id).ok_or_else(|| Refusal::NoSuchVm(id.to_string()))?;
+        let mut spec = VmSpec { name: name.into(), ..deleted.object.spec.clone() };
+        let is_lost = |iso| self.volume(iso).and_then(|volume| self.check_attachable(volume)).is_err();
+        for (iso, drive) in deleted.object.spec.isos().filter(|(iso, _)| is_lost(*iso)) {
+            spec = spec.without_device(&HotpluggableDevice::Iso(iso, drive));
+        }
+        for (nic, spare) in spec.nics.iter_mut().zip(spare_macs) {
+            if self.state.vms.find(VmTerm::Mac(nic.mac)).next().is_some() {
+                if let Some(ports) = &mut spec.ports {
+                    let port = ports.nics.remove(&nic.mac);
+                    ports.nics.extend(port.map(|port| (*spare, port)));
+                }
+                nic.mac = *spare;
+            }
+        }
+        self.check_new_vm(&spec, home)?;
+        let text = format!("VM {name} was undeleted");
+        let vm = Vm { spec, home, ..deleted.object.clone() };
+        self.state.recycle_bin.vms.remove(&id);
+        self.state.vms.insert(id, vm);
+        self.assign_disks(id, Some(id));
+        self.event(EventSubject::vm(id), text);
+        Ok(())
+    }
+
+    fn undelete_volume(&mut self, id: VolumeId, name: &str) -> Result<(), Refusal> {
+        let deleted = self.state.recycle_bin.volumes.get(&id).ok_or_else(|| Refusal::NoSuchVolume(id.to_string()))?;
+        check_name("volume", name)?;
+        self.check_volume_name_free(name)?;
+        let volume = Volume { name: name.into(), ..deleted.object.clone() };
+        self.state.recycle_bin.volumes.remove(&id);
+        self.state.volumes.insert(id, volume);
+        self.event(EventSubject::volume(id), format!("volume {name} was undeleted"));
+        Ok(())
+    }
+
+    fn purge_volumes(&mut self, volumes: &[VolumeId]) {
+        let mut purged = BTreeSet::new();
+        for id in volumes {
+            let Some(deleted) = self.state.recycle_bin.volumes.remove(id) else { continue };
+            let because = self.trigger().map(|trigger| format!(", because {trigger}")).unwrap_or_default();
+            self.event(
+                EventSubject::volume(*id),
+                format!("deleted volume {} was purged{because}", deleted.object.name),
+            );
+            purged.insert(*id);
+        }
+        self.purge_vms_with(&purged);
+    }
+
+    /// Purges the deleted VMs that need one of these volumes, which are gone for good.
+    pub(super) fn purge_vms_with(&mut self, gone: &BTreeSet<VolumeId>) {
+        let needs_one = |vm: &Vm| {
+            vm.spec.disks.iter().any(|disk| gone.contains(&disk.volume) && !matches!(disk.role, DiskRole::Iso(_)))
+        };
+        if !gone.is_empty() {
+            self.state.recycle_bin.vms.retain(|_, deleted| !needs_one(&deleted.object));
+        }
+    }
+
+    /// Drops the deleted replicas in pools that are removed. A volume that has no others is purged.
+    pub(super) fn empty_recycle_bin_of(&mut self, pools: &BTreeSet<PoolId>) {
+        let bin = &mut self.state.recycle_bin;
+        let affected: BTreeSet<VolumeId> =
+            pools.iter().flat_map(|pool| bin.volumes_in(*pool)).map(|it| it.object.id).collect();
+        let mut lost = Vec::new();
+        for id in affected {
+            let Some(Deleted { object: volume, .. }) = bin.volumes.get_mut(&id) else { continue };
+            let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_in(*id, pools)).collect();
+            if volume.can_spare(|id| gone.contains(&id)) {
+                volume.remove_replicas(|id| gone.contains(&id));
+                volume.missing_replicas += u8::try_from(gone.len()).unwrap_or_default();
+            } else {
+                lost.push(id);
+            }
+        }
+        self.purge_volumes(&lost);
+    }
+
+    /// Deleted objects count towards the cluster's limits, and make room for new ones.
+    pub(super) fn limit_recycle_bin(&mut self) {
+        let state = &mut *self.state;
+        if state.vms.len() + state.recycle_bin.vms.len() > VMS_MAX
+            && let Some(oldest) = state.recycle_bin.vms.values().min_by_key(|it| it.at).map(|it| it.object.id)
+        {
+            state.recycle_bin.vms.remove(&oldest);
+        }
+        if state.volumes.len() + state.recycle_bin.volumes.len() > VOLUMES_MAX
+            && let Some(oldest) = state.recycle_bin.volumes.values().min_by_key(|it| it.at).map(|it| it.object.id)
+        {
+            self.purge_volumes(&[oldest]);
+        }
+    }
+}

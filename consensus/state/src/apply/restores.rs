@@ -1,0 +1,130 @@
+//! Creates volumes and VMs from a backup, and records the progress of the data (safety rule 33).
+
+use alloc::{format, vec::Vec};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VolumeTerm};
+use crate::{
+    ClusterState,
+    backup::VmSelection,
+    command::{ApplyOutcome, Refusal},
+    id::{Generation, NodeId, PoolId, VmId, VolumeId},
+    limits::{BACKUP_JOB_VMS_MAX, RESTORES_MAX},
+    text_sanitizing::sanitize,
+    validation::{check_name, check_size},
+    vm::{DesiredVmState, Vm, VmSpec},
+    volume::Volume,
+    volume_restore::VolumeRestore,
+};
+
+impl ClusterState {
+    /// The volumes whose data is still arriving from a backup.
+    pub fn restoring_volumes(&self) -> impl Iterator<Item = (&Volume, &VolumeRestore)> {
+        self.volumes.find(VolumeTerm::Restoring).filter_map(|volume| Some((volume, volume.restore.as_deref()?)))
+    }
+
+    /// The first such volume of a VM.
+    #[must_use]
+    pub fn restoring_volume_of(&self, spec: &VmSpec) -> Option<&Volume> {
+        spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)).find(|volume| volume.restore.is_some())
+    }
+
+    /// True for the temporary VM of a restore test.
+    #[must_use]
+    pub fn is_test_vm(&self, vm: &Vm) -> bool {
+        self.restoring_volume_of(&vm.spec).and_then(|volume| volume.restore.as_ref()?.test).is_some()
+    }
+}
+
+/// Refuses a volume whose replicas do not have all of its data yet.
+pub(super) fn check_restored(volume: &Volume) -> Result<(), Refusal> {
+    if volume.restore.is_some() {
+        return Err(Refusal::volume(volume, "it is still being restored from a backup; wait for that to finish"));
+    }
+    Ok(())
+}
+
+/// Refuses a volume of a restore test. It stays with its VM, because both are deleted afterwards.
+pub(super) fn check_not_in_test(volume: &Volume) -> Result<(), Refusal> {
+    if volume.restore.as_ref().is_some_and(|restore| restore.test.is_some()) {
+        return Err(Refusal::volume(
+            volume,
+            "it belongs to a restore test; for a copy of it, use `pollux backup restore`",
+        ));
+    }
+    Ok(())
+}
+
+impl LogEntryApplier<'_> {
+    pub(super) fn restore_volume(
+        &mut self,
+        name: &str,
+        size: u64,
+        pools: &[PoolId],
+        restore: &VolumeRestore,
+    ) -> ApplyResult {
+        self.repository(restore.repository)?;
+        check_name("disk", &restore.disk)?;
+        check_size(size)?;
+        if !restore.missing.fits(size) || restore.failure.is_some() {
+            return Err(Refusal::invalid("restore", "its bitmap does not fit the volume"));
+        }
+        if self.state.restoring_volumes().count() >= RESTORES_MAX {
+            return Err(Refusal::full("volumes that are being restored", RESTORES_MAX));
+        }
+        let created = self.create_volume(name, size, pools)?;
+        let id = self.state.last_volume;
+        self.volume_mut(id)?.restore = Some(restore.clone().into());
+        self.finish_restore(id)?;
+        Ok(created)
+    }
+
+    pub(super) fn record_restored(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+        units: &[u32],
+        failure: Option<&str>,
+    ) -> ApplyResult {
+        self.check_writer(self.volume_at(id, generation)?)?;
+        if let Some(restore) = &mut self.volume_mut(id)?.restore {
+            units.iter().for_each(|unit| restore.missing.remove(*unit));
+            restore.failure = failure.map(sanitize);
+        }
+        self.finish_restore(id)
+    }
+
+    /// Ends the restore of a volume if nothing is missing.
+    fn finish_restore(&mut self, id: VolumeId) -> ApplyResult {
+        let volume = self.volume_mut(id)?;
+        if let Some(restore) = volume.restore.take_if(|it| it.missing.bytes() == 0 && it.test.is_none()) {
+            let (name, vm) = (volume.name.clone(), volume.user);
+            let text =
+                format!("volume {name} is restored from {}", self.state.backups.repository_name(restore.repository));
+            self.event(EventSubject { vm, ..EventSubject::volume(id) }, text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn restore_vm(
+        &mut self,
+        spec: &VmSpec,
+        home: NodeId,
+        desired: DesiredVmState,
+        original: Option<VmId>,
+    ) -> ApplyResult {
+        let deleted = original.filter(|id| !self.state.vms.contains_key(id));
+        let created = self.create_vm(spec, home, desired)?;
+        let id = self.state.last_vm;
+        self.vm_mut(id)?.spec.uuid = spec.uuid;
+        for mut job in self.state.backups.jobs.values().cloned().collect::<Vec<_>>() {
+            if let VmSelection::Only(vms) = &mut job.settings.vms
+                && deleted.is_some_and(|deleted| vms.contains(&deleted))
+                && vms.len() < BACKUP_JOB_VMS_MAX
+            {
+                vms.insert(id);
+                self.state.backups.jobs.insert(job.id, job);
+            }
+        }
+        Ok(created)
+    }
+}

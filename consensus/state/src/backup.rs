@@ -1,0 +1,346 @@
+//! Backup repositories, jobs and tasks (ADR 0054).
+//!
+//! The repository is the catalog of backups. The log has only the tasks that are under way, and the latest results.
+//!
+//! ```text
+//!   QueueBackupTask, BeginBackupRun          ClaimBackupTask           EndBackupTask
+//!   -------------------------------> queued ----------------> running --------------> ended
+//!                                                              |   ^
+//!                                                              '---' ClaimBackupTask, after an interruption
+//! ```
+
+use alloc::{collections::BTreeSet, string::String, vec::Vec};
+use core::mem::discriminant;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    UnixMs,
+    collections::{Indexed, IndexedTable, Table},
+    id::{NodeId, Owner, VmId},
+};
+
+/// Identifies a repository in this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RepositoryId(pub u64);
+
+/// Identifies a backup job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BackupJobId(pub u64);
+
+/// Identifies a task. Later tasks have higher numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BackupTaskId(pub u64);
+
+/// The random name of a repository's key and credentials, which only the hosts' state directories hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SecretsId(pub u64);
+
+/// The backup state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backups {
+    /// The repositories.
+    pub repositories: Table<RepositoryId, BackupRepository>,
+    /// The jobs.
+    pub jobs: Table<BackupJobId, BackupJob>,
+    /// The tasks that have not ended. Of each series, also the last one that has, and the last success.
+    pub tasks: IndexedTable<BackupTaskId, BackupTask>,
+    /// The highest ID of any repository or job so far.
+    pub last_id: u64,
+    /// The highest task ID so far.
+    pub last_task: u64,
+}
+
+/// A place where backups are stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRepository {
+    /// Its ID.
+    pub id: RepositoryId,
+    /// Unique in the cluster.
+    pub name: String,
+    /// Its settings.
+    pub settings: RepositorySettings,
+    /// The time at which it was added.
+    pub added: UnixMs,
+    /// The time until which its objects are known to be locked.
+    pub locked_until: Option<UnixMs>,
+}
+
+/// The settings of a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositorySettings {
+    /// A directory or an S3 address, in restic's syntax.
+    pub location: String,
+    /// Its key and credentials.
+    pub secrets: SecretsId,
+    /// Somebody has shown that they have a copy of the recovery key.
+    pub key_confirmed: bool,
+    /// This cluster changes nothing in it.
+    pub read_only: bool,
+    /// The time for which S3 Object Lock protects each backup, in milliseconds.
+    pub object_lock_ms: Option<u64>,
+    /// The earlier time as of which a versioned bucket is read.
+    pub as_of: Option<UnixMs>,
+    /// The time after which unresponsive storage counts as failed, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// Backups on a schedule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupJob {
+    /// Its ID.
+    pub id: BackupJobId,
+    /// Unique in the cluster.
+    pub name: String,
+    /// Its settings.
+    pub settings: BackupJobSettings,
+    /// The due time of its last run, or a later change of its schedule. Only a later run is accepted.
+    pub last_due: UnixMs,
+}
+
+/// The settings of a job. The daemon, which has the parsers, checks the texts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupJobSettings {
+    /// The destination.
+    pub repository: RepositoryId,
+    /// The VMs to back up.
+    pub vms: VmSelection,
+    /// The times of its runs.
+    pub schedule: String,
+    /// The time zone of the schedule and of the retention policy.
+    pub zone: String,
+    /// The retention policy.
+    pub keep: String,
+    /// The restore test that follows each backup.
+    pub proof: Option<ProofSettings>,
+    /// It begins no runs by itself.
+    pub paused: bool,
+    /// The time after which an unfinished backup is reported, in milliseconds.
+    pub overdue_after_ms: u64,
+}
+
+/// The VMs of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmSelection {
+    /// All present and future VMs but these.
+    AllExcept(BTreeSet<VmId>),
+    /// These VMs.
+    Only(BTreeSet<VmId>),
+}
+
+/// The conditions under which a restore test passes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProofSettings {
+    /// A command that must succeed in the guest. Without one, its guest agent must respond.
+    pub check: Option<String>,
+    /// The time that the guest has for that, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// Work on a repository, which outlives the daemon that runs it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTask {
+    /// Its ID.
+    pub id: BackupTaskId,
+    /// The repository.
+    pub repository: RepositoryId,
+    /// The VM, for a backup or its restore test.
+    pub vm: Option<VmId>,
+    /// The job that it belongs to.
+    pub job: Option<BackupJobId>,
+    /// The work to do.
+    pub work: BackupWork,
+    /// The time at which it was queued.
+    pub queued: UnixMs,
+    /// The node that queued it, or last claimed it.
+    pub node: NodeId,
+    /// The daemon that last claimed it.
+    pub runner: Option<Owner>,
+    /// The number of claims.
+    pub attempts: u8,
+    /// The number of failed tasks that it repeats.
+    pub retries: u8,
+    /// The time of its end, and the result.
+    pub ended: Option<(UnixMs, BackupTaskResult)>,
+}
+
+/// The kinds of tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupWork {
+    /// Back up the VM.
+    Backup {
+        /// Read the unchanged blocks, too.
+        full: bool,
+        /// The restore test that follows a success.
+        proof: Option<ProofSettings>,
+    },
+    /// Boot a backup as a temporary VM.
+    Prove {
+        /// The backup's ID.
+        backup: u64,
+        /// The conditions.
+        proof: ProofSettings,
+    },
+    /// Free the space of deleted backups.
+    Prune,
+    /// Look for damage.
+    Verify {
+        /// The share of the data that is read.
+        percent: u8,
+    },
+}
+
+/// The end of a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupTaskResult {
+    /// The backup is complete.
+    BackedUp(BackupReport),
+    /// The restore test has passed, or the verification has found every backup complete.
+    Passed,
+    /// The repository is pruned.
+    Pruned {
+        /// The data that backups need, in bytes.
+        used_bytes: u64,
+        /// The data that was deleted, in bytes.
+        deleted_bytes: u64,
+    },
+    /// It has failed.
+    Failed {
+        /// The API's error code.
+        code: String,
+        /// The cause, and the remedy.
+        reason: String,
+    },
+    /// A user has cancelled it.
+    Cancelled,
+}
+
+/// The figures of a backup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupReport {
+    /// Its ID in the repository.
+    pub backup: u64,
+    /// The moment that its disks show.
+    pub time: UnixMs,
+    /// The guest's file systems were frozen.
+    pub quiesced: bool,
+    /// The data that was read from the volumes, in bytes.
+    pub read_bytes: u64,
+    /// The space that it added to the repository, in bytes.
+    pub added_bytes: u64,
+    /// The data that had changed without being tracked, in bytes. The backup has it.
+    pub untracked_bytes: u64,
+    /// The new end of the repository's object locks.
+    pub locked_until: Option<UnixMs>,
+}
+
+/// The properties by which tasks are indexed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupTaskTerm {
+    /// It has not ended.
+    Active,
+    /// It has not ended, and was claimed.
+    Claimed,
+    /// It has failed.
+    Failed,
+    /// Its VM; `None` for the maintenance of repositories.
+    Vm(Option<VmId>),
+}
+
+impl Indexed for BackupTask {
+    type Term = BackupTaskTerm;
+
+    fn terms(&self) -> Vec<BackupTaskTerm> {
+        let is_active = self.ended.is_none();
+        let terms = [
+            Some(BackupTaskTerm::Vm(self.vm)),
+            is_active.then_some(BackupTaskTerm::Active),
+            self.runner.filter(|_| is_active).map(|_| BackupTaskTerm::Claimed),
+            self.failure().map(|_| BackupTaskTerm::Failed),
+        ];
+        terms.into_iter().flatten().collect()
+    }
+}
+
+impl VmSelection {
+    /// True if it includes this VM.
+    #[must_use]
+    pub fn contains(&self, vm: VmId) -> bool {
+        match self {
+            Self::AllExcept(excluded) => !excluded.contains(&vm),
+            Self::Only(included) => included.contains(&vm),
+        }
+    }
+}
+
+impl BackupTask {
+    /// True if both do the same kind of work for the same VM, repository and job.
+    #[must_use]
+    pub fn is_same_series(&self, other: &Self) -> bool {
+        let series = |task: &Self| (task.repository, task.vm, task.job, discriminant(&task.work));
+        series(self) == series(other)
+    }
+
+    /// True if it makes a backup.
+    #[must_use]
+    pub const fn is_backup(&self) -> bool {
+        matches!(self.work, BackupWork::Backup { .. })
+    }
+
+    /// The time of its end, if it has succeeded.
+    #[must_use]
+    pub fn succeeded(&self) -> Option<UnixMs> {
+        let (at, result) = self.ended.as_ref()?;
+        (!matches!(result, BackupTaskResult::Failed { .. } | BackupTaskResult::Cancelled)).then_some(*at)
+    }
+
+    /// The time and the reason of its failure.
+    #[must_use]
+    pub fn failure(&self) -> Option<(UnixMs, &str)> {
+        if let Some((at, BackupTaskResult::Failed { reason, .. })) = &self.ended { Some((*at, reason)) } else { None }
+    }
+
+    /// The backup that it has made.
+    #[must_use]
+    pub fn report(&self) -> Option<&BackupReport> {
+        if let Some((_, BackupTaskResult::BackedUp(report))) = &self.ended { Some(report) } else { None }
+    }
+}
+
+impl Backups {
+    /// True if there has never been a repository.
+    #[must_use]
+    pub const fn is_unused(&self) -> bool {
+        self.last_id == 0
+    }
+
+    /// The repository with this name.
+    #[must_use]
+    pub fn repository_named(&self, name: &str) -> Option<&BackupRepository> {
+        self.repositories.values().find(|it| it.name == name)
+    }
+
+    /// The name of a repository, for messages.
+    #[must_use]
+    pub fn repository_name(&self, id: RepositoryId) -> &str {
+        self.repositories.get(&id).map_or("a removed repository", |it| &it.name)
+    }
+
+    /// The job with this name.
+    #[must_use]
+    pub fn job_named(&self, name: &str) -> Option<&BackupJob> {
+        self.jobs.values().find(|it| it.name == name)
+    }
+
+    /// The tasks of a VM, or those without one; oldest first.
+    pub fn tasks_of(&self, vm: Option<VmId>) -> impl Iterator<Item = &BackupTask> {
+        self.tasks.find(BackupTaskTerm::Vm(vm))
+    }
+
+    /// The last backup of a VM in a repository, by any job or by hand.
+    #[must_use]
+    pub fn last_backup(&self, vm: VmId, repository: RepositoryId) -> Option<&BackupReport> {
+        let made = self.tasks_of(Some(vm)).filter(|task| task.repository == repository).filter_map(BackupTask::report);
+        made.max_by_key(|report| report.time)
+    }
+}

@@ -1,0 +1,136 @@
+//! Proposed changes of repositories, backup jobs and tasks, and restores.
+
+use alloc::{boxed::Box, string::String, vec::Vec};
+
+use serde::{Deserialize, Serialize};
+use strum::VariantNames;
+
+use crate::{
+    UnixMs,
+    backup::{
+        BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RepositoryId, RepositorySettings,
+    },
+    id::{Generation, Incarnation, NodeId, PoolId, VmId, VolumeId},
+    vm::{DesiredVmState, VmSpec},
+    volume_restore::VolumeRestore,
+};
+
+/// A change of the backup state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
+pub enum BackupCommand {
+    /// Add a repository that `by` has opened.
+    AddRepository {
+        /// Its name.
+        name: String,
+        /// Its settings.
+        settings: RepositorySettings,
+    },
+    /// Replace the settings of a repository.
+    ChangeRepository {
+        /// The repository.
+        repository: RepositoryId,
+        /// The settings that the proposer saw.
+        expect: Box<RepositorySettings>,
+        /// The new ones.
+        settings: RepositorySettings,
+    },
+    /// Forget a repository and its tasks. Its backups stay.
+    RemoveRepository {
+        /// The repository.
+        repository: RepositoryId,
+    },
+    /// Create a job.
+    CreateBackupJob {
+        /// Its name.
+        name: String,
+        /// Its settings.
+        settings: BackupJobSettings,
+    },
+    /// Replace the settings of a job.
+    ChangeBackupJob {
+        /// The job.
+        job: BackupJobId,
+        /// The new settings.
+        settings: BackupJobSettings,
+    },
+    /// Delete a job and its tasks. Its backups stay.
+    DeleteBackupJob {
+        /// The job.
+        job: BackupJobId,
+    },
+    /// Queue a backup of each VM of a job, unless an earlier one has not ended.
+    BeginBackupRun {
+        /// The job.
+        job: BackupJobId,
+        /// The scheduled time, which is accepted once. `None`: a user asks for a run.
+        due: Option<UnixMs>,
+    },
+    /// Queue a task without a job. Outcome: [`crate::ApplyOutcome::TaskQueued`].
+    QueueBackupTask {
+        /// The repository.
+        repository: RepositoryId,
+        /// The VM. A backup needs one.
+        vm: Option<VmId>,
+        /// The work.
+        work: BackupWork,
+    },
+    /// Queue a failed task again, unless a later one of its series exists.
+    RetryBackupTask {
+        /// The task.
+        task: BackupTaskId,
+    },
+    /// `by` begins an attempt at a task.
+    ClaimBackupTask {
+        /// The task.
+        task: BackupTaskId,
+        /// The daemon that runs it.
+        incarnation: Incarnation,
+    },
+    /// The runner of a task reports its result.
+    EndBackupTask {
+        /// The task.
+        task: BackupTaskId,
+        /// The daemon that ran it.
+        incarnation: Incarnation,
+        /// The result.
+        result: BackupTaskResult,
+    },
+    /// A user cancels a task.
+    CancelBackupTask {
+        /// The task.
+        task: BackupTaskId,
+    },
+    /// Like [`crate::Command::CreateVolume`], for a volume whose data comes from a backup.
+    RestoreVolume {
+        /// Its name.
+        name: String,
+        /// In bytes.
+        size: u64,
+        /// The pools of its replicas.
+        pools: Vec<PoolId>,
+        /// The source.
+        restore: VolumeRestore,
+    },
+    /// The writer of a volume has put these units on stable storage.
+    RecordRestored {
+        /// The volume.
+        volume: VolumeId,
+        /// The generation under which it writes.
+        generation: Generation,
+        /// The numbers of the units.
+        units: Vec<u32>,
+        /// The reason why it cannot restore others.
+        failure: Option<String>,
+    },
+    /// Like [`crate::Command::CreateVm`], but the VM keeps the UUID in its specification.
+    RestoreVm {
+        /// The specification.
+        spec: Box<VmSpec>,
+        /// Its home.
+        home: NodeId,
+        /// Its desired state.
+        desired: DesiredVmState,
+        /// The VM that was backed up. If that is deleted, the jobs that name it get the new one, too.
+        original: Option<VmId>,
+    },
+}

@@ -1,0 +1,77 @@
+//! Invariants of backups, restores and the recycle bin (safety rule 33).
+
+use alloc::{format, string::ToString};
+
+use super::{CheckResult, ClusterStateTransition, require};
+use crate::{
+    ClusterState,
+    backup::BackupTask,
+    command::{BackupCommand, Command},
+};
+
+impl ClusterState {
+    pub(super) fn check_backup_state(&self) -> CheckResult {
+        let has_repository = |id| self.backups.repositories.contains_key(id);
+        for task in self.backups.tasks.values() {
+            let is_whole = has_repository(&task.repository)
+                && task.vm.is_none_or(|vm| self.vms.contains_key(&vm))
+                && task.job.is_none_or(|job| self.backups.jobs.contains_key(&job));
+            require(is_whole, "a backup task's repository, VM and job exist", || format!("{task:?}"))?;
+        }
+        for job in self.backups.jobs.values() {
+            let is_writable =
+                self.backups.repositories.get(&job.settings.repository).is_some_and(|it| !it.settings.read_only);
+            require(is_writable, "a backup job has a writable repository", || job.name.clone())?;
+        }
+        for (volume, restore) in self.restoring_volumes() {
+            let name = || volume.name.clone();
+            require(has_repository(&restore.repository), "a restore's repository exists", name)?;
+            let is_paired = volume.user.and_then(|vm| self.vms.get(&vm)).is_some_and(|vm| vm.pair.is_some());
+            let is_copied = self.snapshots_of(volume.id).next().is_some();
+            require(!is_paired && !is_copied, "a volume that is being restored has no secondary or snapshot", name)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_recycle_bin(&self) -> CheckResult {
+        for id in self.recycle_bin.vms.keys() {
+            require(!self.vms.contains_key(id), "a deleted VM does not exist", || id.to_string())?;
+        }
+        for volume in self.recycle_bin.volumes.values().map(|deleted| &deleted.object) {
+            let is_unused = !self.volumes.contains_key(&volume.id) && volume.user.is_none() && volume.holder.is_none();
+            let is_stored =
+                !volume.set.is_empty() && volume.replicas.values().all(|it| self.pools.contains_key(&it.pool));
+            require(is_unused && is_stored, "a deleted volume is unused, and its pools exist", || volume.name.clone())?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn check_backups(
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> CheckResult {
+    for (old, restore) in before.restoring_volumes() {
+        let Some(new) = after.volumes.get(&old.id).filter(|new| new.restore != old.restore) else { continue };
+        let is_from_writer = proposal.command.expected_volume_generation() == Some((old.id, old.generation))
+            && before.writer(old).is_some_and(|writer| writer.node == proposal.by && before.is_current(writer));
+        let has_shrunk = new.restore.as_ref().is_none_or(|new| new.missing.is_subset(&restore.missing));
+        let rule = "only a volume's writer records restored data, and none becomes missing again";
+        require(is_from_writer && has_shrunk, rule, || old.name.clone())?;
+    }
+    if let Command::Backup(BackupCommand::BeginBackupRun { job, due: Some(due) }) = &proposal.command {
+        let is_new = before.backups.jobs.get(job).is_some_and(|job| job.last_due < *due);
+        require(is_new, "a backup job runs once for each due time", || due.to_string())?;
+    }
+    if let Command::Backup(BackupCommand::ClaimBackupTask { task, .. }) = &proposal.command {
+        let is_running = |task: &&BackupTask| after.is_backup_task_running(task);
+        let Some(task) = after.backups.tasks.get(task).filter(is_running) else { return Ok(()) };
+        let conflicts = |other: &BackupTask| {
+            let is_prune = |it: &BackupTask| it.work == crate::backup::BackupWork::Prune;
+            (other.repository == task.repository && (is_prune(other) || is_prune(task)))
+                || (other.vm == task.vm && other.is_backup() && task.is_backup())
+        };
+        let is_alone = !after.backups.tasks.values().filter(is_running).any(|it| it.id != task.id && conflicts(it));
+        require(is_alone, "a prune, and a backup of one VM, begin alone", || format!("{task:?}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! Backup jobs and tasks, and volumes that are being restored.
+
+use super::*;
+use crate::{
+    BackupCommand,
+    backup::{
+        BackupJobId, BackupJobSettings, BackupReport, BackupTask, BackupTaskId, BackupTaskResult, BackupWork,
+        ProofSettings, RepositoryId, RepositorySettings, SecretsId, VmSelection,
+    },
+    limits::BACKUP_ATTEMPTS_MAX,
+    volume_restore::{MissingUnits, RESTORE_CHUNK_BYTES, VolumeRestore},
+};
+
+pub(super) const VAULT: RepositoryId = RepositoryId(1);
+pub(super) const NIGHTLY: BackupJobId = BackupJobId(2);
+const DAY_MS: u64 = 86_400_000;
+
+pub(super) fn repository_settings(location: &str) -> RepositorySettings {
+    let (location, secrets) = (location.into(), SecretsId(7));
+    RepositorySettings {
+        location,
+        secrets,
+        key_confirmed: true,
+        read_only: false,
+        object_lock_ms: None,
+        as_of: None,
+        timeout_ms: 60_000,
+    }
+}
+
+pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
+    BackupJobSettings {
+        repository,
+        vms: VmSelection::AllExcept([VmId(9)].into()),
+        schedule: "daily 02:00".into(),
+        zone: "UTC".into(),
+        keep: "7d".into(),
+        proof: Some(ProofSettings { check: Some("true".into()), timeout_ms: 60_000 }),
+        paused: false,
+        overdue_after_ms: DAY_MS,
+    }
+}
+
+/// A volume whose first two units are missing.
+pub(super) fn restore_volume(name: &str, repository: RepositoryId, pools: &[PoolId]) -> BackupCommand {
+    let (size, missing) = (8 << 20, MissingUnits::covering(8 << 20, core::iter::once(0..2 * RESTORE_CHUNK_BYTES)));
+    let restore = VolumeRestore { repository, backup: 5, disk: "data".into(), missing, test: None, failure: None };
+    BackupCommand::RestoreVolume { name: name.into(), size, pools: pools.into(), restore }
+}
+
+pub(super) fn backed_up(backup: u64) -> BackupTaskResult {
+    BackupTaskResult::BackedUp(BackupReport { backup, time: NOON + backup, ..BackupReport::default() })
+}
+
+/// A stopped VM with a volume, a repository and a job.
+fn with_job() -> ClusterStateFixture {
+    let mut cluster = ClusterStateFixture::with_web_on_data();
+    cluster.restart_all_at(LEVEL);
+    cluster.accept(N1, BackupCommand::AddRepository { name: "vault".into(), settings: repository_settings("/mnt") });
+    cluster.accept(N1, BackupCommand::CreateBackupJob { name: "nightly".into(), settings: job_settings(VAULT) });
+    cluster
+}
+
+fn begin_run(days: u64) -> BackupCommand {
+    BackupCommand::BeginBackupRun { job: NIGHTLY, due: Some(NOON + days * DAY_MS) }
+}
+
+impl ClusterStateFixture {
+    fn newest_task(&self) -> &BackupTask {
+        self.state.backups.tasks.values().next_back().expect("there is a task")
+    }
+
+    fn claim_task(&self, node: NodeId, task: BackupTaskId) -> BackupCommand {
+        BackupCommand::ClaimBackupTask { task, incarnation: self.state.nodes[&node].incarnation }
+    }
+
+    fn end_task(&self, node: NodeId, task: BackupTaskId, result: BackupTaskResult) -> BackupCommand {
+        BackupCommand::EndBackupTask { task, incarnation: self.state.nodes[&node].incarnation, result }
+    }
+
+    fn run_newest_task(&mut self, result: BackupTaskResult) {
+        let task = self.newest_task().id;
+        self.accept(N1, self.claim_task(N1, task));
+        self.accept(N1, self.end_task(N1, task, result));
+    }
+}
+
+#[test]
+fn each_due_time_runs_once_whoever_leads() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    cluster.run_newest_task(backed_up(1));
+    cluster.refuse_with(N2, begin_run(1), "has begun");
+    cluster.accept(N2, begin_run(3));
+    cluster.refuse_with(N1, begin_run(2), "has begun");
+}
+
+#[test]
+fn last_failure_and_last_success_are_kept() {
+    let mut cluster = with_job();
+    for (day, result) in [
+        (1, backed_up(1)),
+        (2, BackupTaskResult::Cancelled),
+        (3, BackupTaskResult::Failed { code: "c".into(), reason: "full".into() }),
+    ] {
+        cluster.accept(N1, begin_run(day));
+        cluster.run_newest_task(result);
+    }
+    let kinds: Vec<_> = cluster
+        .state
+        .backups
+        .tasks
+        .values()
+        .map(|it| (it.is_backup(), it.succeeded().is_some(), it.failure().is_some()))
+        .collect();
+    assert_eq!(
+        kinds,
+        [(true, true, false), (false, false, false), (true, false, true)],
+        "a success, its restore test, a failure"
+    );
+
+    let retry = BackupCommand::RetryBackupTask { task: cluster.newest_task().id };
+    cluster.accept(N1, retry.clone());
+    cluster.refuse_with(N2, retry, "repeated already");
+    cluster.run_newest_task(backed_up(4));
+    assert_eq!(cluster.state.backups.last_backup(WEB, VAULT).map(|report| report.backup), Some(4));
+    assert_eq!(cluster.state.backups.tasks.len(), 2, "the new backup, and its restore test in place of the old one");
+}
+
+#[test]
+fn backup_follows_its_vm_and_keeps_a_prune_out() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    let backup = cluster.newest_task().id;
+    cluster.accept(N3, BackupCommand::QueueBackupTask { repository: VAULT, vm: None, work: BackupWork::Prune });
+    let prune = cluster.newest_task().id;
+    cluster.refuse_with(N2, cluster.claim_task(N2, backup), "is not for");
+    cluster.accept(N1, cluster.claim_task(N1, backup));
+    cluster.refuse_with(N3, cluster.claim_task(N3, prune), "busy");
+
+    cluster.accept(N1, VmCommand::SetDesired { vm: WEB, desired: STOP, home: Some(N2) });
+    cluster.accept(N2, cluster.claim_task(N2, backup));
+    cluster.refuse_with(N1, cluster.end_task(N1, backup, backed_up(1)), "not claimed by");
+    cluster.restart_all_at(LEVEL);
+    cluster.accept(N3, cluster.claim_task(N3, prune));
+    cluster.refuse_with(N2, cluster.claim_task(N2, backup), "being pruned");
+}
+
+#[test]
+fn task_that_crashes_its_daemon_is_given_up() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    for _ in 0..=BACKUP_ATTEMPTS_MAX {
+        cluster.accept(N1, cluster.claim_task(N1, cluster.newest_task().id));
+    }
+    assert!(cluster.newest_task().failure().is_some());
+}
+
+#[test]
+fn only_the_current_writer_records_restored_units() {
+    let mut cluster = with_job();
+    cluster.accept(N1, restore_volume("copy", VAULT, &[P1]));
+    let (volume, replica) = (cluster.state.last_volume, cluster.state.last_replica);
+    cluster.accept(N1, VolumeCommand::ReplicaMade { volume, replica });
+    let record = |generation, unit| BackupCommand::RecordRestored {
+        volume,
+        generation: Generation(generation),
+        units: vec![unit],
+        failure: None,
+    };
+    let hold = |cluster: &ClusterStateFixture, node, expect, purpose| VolumeCommand::HoldVolume {
+        volume,
+        expect: Generation(expect),
+        incarnation: cluster.state.nodes[&node].incarnation,
+        purpose,
+    };
+    cluster.accept(N1, hold(&cluster, N1, 0, VolumeHoldPurpose::Copy));
+    cluster.accept(N1, record(1, 0));
+    cluster.refuse_with(N1, BackupCommand::RemoveRepository { repository: VAULT }, "backup job nightly");
+    cluster.accept(N1, BackupCommand::DeleteBackupJob { job: NIGHTLY });
+    cluster.refuse_with(N1, BackupCommand::RemoveRepository { repository: VAULT }, "being restored");
+
+    cluster.accept(N2, hold(&cluster, N2, 1, VolumeHoldPurpose::Export));
+    assert!(matches!(cluster.refuse(N1, record(1, 1)), Refusal::VolumeGeneration { .. }));
+    assert!(matches!(cluster.refuse(N1, record(2, 1)), Refusal::NotTheWriter { .. }));
+    cluster.accept(N2, record(2, 1));
+    assert_eq!(
+        (&cluster.state.volumes[&volume].restore, cluster.last_event()),
+        (&None, "volume copy is restored from vault")
+    );
+}
+
+#[test]
+fn volume_of_a_restore_test_never_joins_another_vm() {
+    let mut cluster = with_job();
+    let mut create = restore_volume("proof", VAULT, &[P1]);
+    if let BackupCommand::RestoreVolume { restore, .. } = &mut create {
+        restore.test = Some(BackupTaskId(1));
+    }
+    cluster.accept(N1, create);
+    let volume = cluster.state.last_volume;
+    let spec = VmSpec { disks: vec![AttachedDisk::data(volume)], ..spec("proof") };
+    let create = Command::CreateVm { spec: spec.clone(), home: N1, desired: STOP };
+    cluster.refuse_with(N1, create, "belongs to a restore test");
+    cluster.accept(N1, BackupCommand::RestoreVm { spec: spec.into(), home: N1, desired: STOP, original: None });
+    let (vm, expect) = (cluster.state.last_vm, cluster.state.volumes[&volume].generation);
+    cluster.refuse_with(N1, VolumeCommand::DetachVolume { vm, volume, expect }, "belongs to a restore test");
+}

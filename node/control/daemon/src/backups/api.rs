@@ -1,0 +1,213 @@
+//! API handlers for backups and their tasks.
+
+use std::sync::Arc;
+
+use pollux_api::{
+    ApiError, BackupDetailView, BackupDiskView, BackupTaskState, BackupTaskView, BackupView, CreateBackup, ErrorCode,
+    PROOF_TIMEOUT_MS_DEFAULT, ProveBackup, RestoreBackup, RestoredVmView,
+};
+use pollux_backup::{BackupDisk, BackupInfo, BackupWorker, DiskContents};
+use pollux_disk::nbd::{self, NbdServeOptions};
+use pollux_http::{Backups, blocking, caller::with_caller, console::Duplex};
+use pollux_state::{
+    ApplyOutcome, BackupCommand, ClusterState, Refusal,
+    backup::{BackupRepository, BackupTask, BackupTaskId, BackupWork, ProofSettings, RepositoryId},
+    id::VmId,
+};
+use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    backup_task::{backups_in_use, vm_identity},
+    definition::Definition,
+    reading::{open_backup, reopen_backup},
+    views,
+    workers::{self, api_permit, destination, find_repository, worker_error},
+};
+use crate::{
+    api_helpers::{DaemonApiService, check_host_paths, refusal_error},
+    name_lookup::find_vm,
+    peers::{rpc::ask, rpc_client},
+};
+
+impl Backups for DaemonApiService {
+    async fn create_backup(&self, request: CreateBackup) -> Result<BackupTaskView, ApiError> {
+        let state = self.state().await;
+        let (vm, repository) = (find_vm(&state, &request.vm)?, destination(&state, request.repository.as_deref())?);
+        if state.is_test_vm(vm) {
+            return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {} is only a restore test", request.vm))
+                .vm(request.vm));
+        }
+        self.queue_task(
+            repository,
+            Some(vm.id),
+            BackupWork::Backup { full: request.full, proof: request.prove.map(proof) },
+        )
+        .await
+    }
+
+    async fn backups(&self, name: &str) -> Result<Vec<BackupView>, ApiError> {
+        self.list_backups(name, None).await
+    }
+
+    async fn vm_backups(&self, name: &str, vm: &str) -> Result<Vec<BackupView>, ApiError> {
+        self.list_backups(name, Some(vm)).await
+    }
+
+    async fn backup(&self, name: &str, id: &str) -> Result<BackupDetailView, ApiError> {
+        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
+        let disk = |it: &DiskContents| BackupDiskView {
+            name: it.name.clone(),
+            size_bytes: it.size,
+            data_bytes: it.data_bytes,
+            lost_bytes: it.lost_bytes,
+        };
+        Ok(BackupDetailView {
+            backup: views::backup(name, open.contents.info.clone()),
+            definition: open.contents.files.definition.clone(),
+            disks: open.contents.disks.iter().map(disk).collect(),
+        })
+    }
+
+    async fn delete_backup(&self, name: &str, id: &str) -> Result<BackupView, ApiError> {
+        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        if repository.settings.read_only {
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
+        }
+        let (worker, info) = self.find_backup(&repository, id).await?;
+        if backups_in_use(&self.applied()).contains(&info.id) {
+            return Err(ApiError::new(
+                ErrorCode::OperationInProgress,
+                format!("backup {id} is being restored or tested"),
+            )
+            .todo("wait for that to finish; see `pollux volume list` and `pollux backup tasks`"));
+        }
+        worker.delete(info.id).await.map_err(|error| worker_error(&self.0, name, &error))?;
+        Ok(views::backup(name, info))
+    }
+
+    async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
+        let (repository, id, api) = (self.current_repository(name).await?, parse_id(id)?, Self(Arc::clone(&self.0)));
+        // It goes on if the client leaves, so that no half-made VM remains.
+        let restore = Box::pin(async move { api.restore(&repository, id, request, None).await });
+        self.worker()?.run_detached(with_caller(restore)).await.unwrap_or_else(|| {
+            Err(ApiError::unknown("the daemon is stopping; the VM may have been created").todo("see `pollux vm list`"))
+        })
+    }
+
+    async fn prove_backup(&self, name: &str, id: &str, request: ProveBackup) -> Result<BackupTaskView, ApiError> {
+        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
+        let (info, definition) = (&open.contents.info, Definition::parse(&open.contents)?);
+        // The task runs without a user.
+        check_host_paths([&definition.vm.kernel, &definition.vm.initrd])?;
+        let vm = self.applied().vms.values().find(|vm| vm_identity(vm) == info.vm_identity).map(|vm| vm.id);
+        self.queue_task(repository.id, vm, BackupWork::Prove { backup: info.id, proof: proof(request) }).await
+    }
+
+    async fn backup_tasks(&self) -> Result<Vec<BackupTaskView>, ApiError> {
+        let state = self.applied();
+        blocking(move || state.backups.tasks.values().map(|task| views::task(&state, task)).collect()).await
+    }
+
+    async fn backup_task(&self, id: &str) -> Result<BackupTaskView, ApiError> {
+        let state = self.applied();
+        let task = find_task(&state, id)?;
+        let mut view = views::task(&state, task);
+        if view.state == BackupTaskState::Running {
+            view.progress = rpc_client::query(&self.0, task.node, ask::BackupProgress(task.id)).await.flatten();
+        }
+        Ok(view)
+    }
+
+    async fn cancel_backup_task(&self, id: &str) -> Result<BackupTaskView, ApiError> {
+        let task = find_task(&*self.state().await, id)?.id;
+        self.propose(BackupCommand::CancelBackupTask { task }.into()).await?;
+        self.backup_task(id).await
+    }
+}
+
+impl DaemonApiService {
+    pub(super) async fn queue_task(
+        &self,
+        repository: RepositoryId,
+        vm: Option<VmId>,
+        work: BackupWork,
+    ) -> Result<BackupTaskView, ApiError> {
+        let (_, outcome) = self.propose(BackupCommand::QueueBackupTask { repository, vm, work }.into()).await?;
+        let ApplyOutcome::TaskQueued(id) = outcome else {
+            return Err(ApiError::internal(format!("unexpected outcome of queuing a backup task: {outcome:?}")));
+        };
+        self.backup_task(&id.0.to_string()).await
+    }
+
+    /// A repository can be read without a quorum.
+    async fn current_repository(&self, name: &str) -> Result<BackupRepository, ApiError> {
+        find_repository(&*self.state().await, name).cloned()
+    }
+
+    async fn list_backups(&self, name: &str, vm: Option<&str>) -> Result<Vec<BackupView>, ApiError> {
+        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        let list = workers::open(&self.0, &repository)
+            .await?
+            .list(vm)
+            .await
+            .map_err(|error| worker_error(&self.0, name, &error))?;
+        Ok(list.backups.into_iter().map(|info| views::backup(name, info)).collect())
+    }
+
+    async fn find_backup(
+        &self,
+        repository: &BackupRepository,
+        id: &str,
+    ) -> Result<(BackupWorker, BackupInfo), ApiError> {
+        let (number, name, worker) = (parse_id(id)?, &repository.name, workers::open(&self.0, repository).await?);
+        let list = worker.list(None).await.map_err(|error| worker_error(&self.0, name, &error))?;
+        let missing = || {
+            ApiError::new(ErrorCode::BackupNotFound, format!("repository {name} has no backup {id}"))
+                .todo("see `pollux backup list`")
+        };
+        Ok((worker, list.backups.into_iter().find(|it| it.id == number).ok_or_else(missing)?))
+    }
+}
+
+/// Starts an NBD server for a disk of a backup, and returns the client's end.
+pub(crate) async fn serve_disk(
+    api: &DaemonApiService,
+    name: &str,
+    id: &str,
+    disk: &str,
+) -> Result<Box<dyn Duplex>, ApiError> {
+    let open = open_backup(&api.0, &api.current_repository(name).await?, parse_id(id)?).await?;
+    let contents = open.contents.disks.iter().find(|it| it.name == disk).cloned();
+    let contents =
+        contents.ok_or_else(|| ApiError::new(ErrorCode::BackupNotFound, format!("backup {id} has no disk {disk}")))?;
+    let (server, client) =
+        UnixStream::pair().map_err(|error| ApiError::internal(format!("cannot create a socket: {error}")))?;
+    api.worker()?.spawn_task(async move {
+        let options = NbdServeOptions { name: contents.name.clone(), read_only: true };
+        nbd::serve(server, &mut BackupDisk::new(open.worker.clone(), contents), &options, &CancellationToken::new())
+            .await;
+    });
+    Ok(Box::new(client))
+}
+
+pub(super) fn proof(ProveBackup { check, timeout_ms }: ProveBackup) -> ProofSettings {
+    ProofSettings {
+        check: check.filter(|it| !it.trim().is_empty()),
+        timeout_ms: timeout_ms.unwrap_or(PROOF_TIMEOUT_MS_DEFAULT),
+    }
+}
+
+fn parse_id(id: &str) -> Result<u64, ApiError> {
+    let number = u64::from_str_radix(id, 16).ok().filter(|number| views::backup_id(*number).eq_ignore_ascii_case(id));
+    number
+        .ok_or_else(|| ApiError::invalid(format!("{id:?} is not the ID of a backup, which has 16 hexadecimal digits")))
+}
+
+fn find_task<'a>(state: &'a ClusterState, id: &str) -> Result<&'a BackupTask, ApiError> {
+    let id =
+        BackupTaskId(id.parse().map_err(|_| ApiError::invalid(format!("{id:?} is not the number of a backup task")))?);
+    state.backups.tasks.get(&id).ok_or_else(|| refusal_error(&Refusal::NoSuchBackupTask(id)))
+}

@@ -1,0 +1,153 @@
+//! API handlers for backup jobs.
+
+use std::collections::BTreeSet;
+
+use pollux_api::{
+    ApiError, BackupJobView, BackupJobVms, CreateBackupJob, ErrorCode, KEEP_DEFAULT, OVERDUE_AFTER_MS_DEFAULT,
+    ProveBackup, SetBackupJob,
+};
+use pollux_backup::{RetentionPolicy, Schedule, time_zone};
+use pollux_http::{BackupJobs, blocking};
+use pollux_state::{
+    BackupCommand, ClusterState, UnixMs,
+    backup::{BackupJob, BackupJobSettings, BackupTask, VmSelection},
+};
+
+use super::{api::proof, problems::JobStatus, workers::destination};
+use crate::{
+    api_helpers::DaemonApiService,
+    name_lookup::{find_vm, not_found},
+    vms::spec_conversions::vm_name,
+};
+
+impl BackupJobs for DaemonApiService {
+    async fn backup_jobs(&self) -> Result<Vec<BackupJobView>, ApiError> {
+        let (state, now) = (self.applied(), self.0.wall.now());
+        let mut jobs: Vec<_> =
+            blocking(move || JobStatus::of_all(&state, now).map(|it| view(&state, &it, now)).collect()).await?;
+        jobs.sort_by(|a: &BackupJobView, b| a.name.cmp(&b.name));
+        Ok(jobs)
+    }
+
+    async fn create_backup_job(&self, request: CreateBackupJob) -> Result<BackupJobView, ApiError> {
+        let (state, CreateBackupJob { name, settings: given }) = (self.state().await, request);
+        if given.vms.is_none() || given.schedule.is_none() {
+            return Err(
+                ApiError::invalid("a backup job needs VMs and a schedule").todo("give --vms, and --at or --every")
+            );
+        }
+        let defaults = BackupJobSettings {
+            repository: destination(&state, given.repository.as_deref())?,
+            vms: VmSelection::Only(BTreeSet::new()),
+            schedule: String::new(),
+            zone: "UTC".into(),
+            keep: KEEP_DEFAULT.into(),
+            proof: None,
+            paused: false,
+            overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
+        };
+        let settings = blocking(move || changed(&state, defaults, given)).await??;
+        self.propose(BackupCommand::CreateBackupJob { name: name.clone(), settings }.into()).await?;
+        self.job_view(&name).await
+    }
+
+    async fn set_backup_job(&self, name: &str, request: SetBackupJob) -> Result<BackupJobView, ApiError> {
+        let state = self.state().await;
+        let BackupJob { id: job, settings, .. } = find_job(&state, name)?.clone();
+        let settings = blocking(move || changed(&state, settings, request)).await??;
+        self.propose(BackupCommand::ChangeBackupJob { job, settings }.into()).await?;
+        self.job_view(name).await
+    }
+
+    async fn run_backup_job(&self, name: &str) -> Result<BackupJobView, ApiError> {
+        let job = find_job(&*self.state().await, name)?.id;
+        self.propose(BackupCommand::BeginBackupRun { job, due: None }.into()).await?;
+        self.job_view(name).await
+    }
+
+    async fn delete_backup_job(&self, name: &str) -> Result<BackupJobView, ApiError> {
+        let job = find_job(&*self.state().await, name)?.id;
+        let view = self.job_view(name).await?;
+        self.propose(BackupCommand::DeleteBackupJob { job }.into()).await?;
+        Ok(view)
+    }
+}
+
+impl DaemonApiService {
+    async fn job_view(&self, name: &str) -> Result<BackupJobView, ApiError> {
+        let missing = || {
+            ApiError::unknown(format!("backup job {name} is not known on this node"))
+                .todo("see `pollux backup job list`")
+        };
+        self.backup_jobs().await?.into_iter().find(|job| job.name == name).ok_or_else(missing)
+    }
+}
+
+fn find_job<'a>(state: &'a ClusterState, name: &str) -> Result<&'a BackupJob, ApiError> {
+    let names = state.backups.jobs.values().map(|job| job.name.as_str());
+    let missing = || not_found(ErrorCode::BackupJobNotFound, "backup job", name, names, "pollux backup job list");
+    state.backups.job_named(name).ok_or_else(missing)
+}
+
+/// The settings after a change, in their normal forms. It reads the host's time zone database.
+fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -> Result<BackupJobSettings, ApiError> {
+    let invalid =
+        |what: &str, error: &dyn std::fmt::Display| ApiError::invalid(format!("the job's {what} is invalid: {error}"));
+    let schedule: Schedule =
+        change.schedule.unwrap_or(old.schedule).parse().map_err(|error| invalid("schedule", &error))?;
+    let zone = time_zone(&change.zone.unwrap_or(old.zone)).map_err(|error| invalid("time zone", &error))?;
+    let keep: RetentionPolicy =
+        change.keep.unwrap_or(old.keep).parse().map_err(|error| invalid("retention policy", &error))?;
+    let has_details = change.check.as_ref().is_some_and(|it| !it.is_empty()) || change.prove_timeout_ms.is_some();
+    let proves = change.prove.unwrap_or(old.proof.is_some() || has_details);
+    let (check, timeout_ms) = old.proof.map(|it| (it.check, Some(it.timeout_ms))).unwrap_or_default();
+    Ok(BackupJobSettings {
+        repository: change.repository.map_or(Ok(old.repository), |name| destination(state, Some(&name)))?,
+        vms: change.vms.map_or(Ok(old.vms), |vms| selection(state, &vms))?,
+        schedule: schedule.to_string(),
+        zone: zone.iana_name().unwrap_or("UTC").into(),
+        keep: keep.to_string(),
+        proof: proves.then(|| {
+            proof(ProveBackup { check: change.check.or(check), timeout_ms: change.prove_timeout_ms.or(timeout_ms) })
+        }),
+        paused: change.paused.unwrap_or(old.paused),
+        overdue_after_ms: change.overdue_after_ms.unwrap_or(old.overdue_after_ms),
+    })
+}
+
+fn selection(state: &ClusterState, vms: &BackupJobVms) -> Result<VmSelection, ApiError> {
+    let ids = vms.names.iter().map(|name| Ok(find_vm(state, name)?.id)).collect::<Result<BTreeSet<_>, ApiError>>()?;
+    match (vms.all, ids.is_empty()) {
+        (true, _) => Ok(VmSelection::AllExcept(ids)),
+        (false, false) => Ok(VmSelection::Only(ids)),
+        (false, true) => Err(ApiError::invalid("the job has no VMs").todo("name them, or give `all`")),
+    }
+}
+
+fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobView {
+    let BackupJobSettings { repository, vms, schedule, zone, keep, proof, paused, overdue_after_ms } =
+        status.job.settings.clone();
+    let (VmSelection::AllExcept(ids) | VmSelection::Only(ids)) = &vms;
+    let names = ids.iter().filter_map(|id| Some(state.vms.get(id)?.spec.name.clone())).collect();
+    let vms_of = |tasks: &[&BackupTask]| -> Vec<String> {
+        BTreeSet::from_iter(tasks.iter().filter_map(|task| Some(vm_name(state, task.vm?)))).into_iter().collect()
+    };
+    let next_run =
+        || schedule.parse::<Schedule>().ok()?.next_due(now.max(status.job.last_due), &time_zone(&zone).ok()?);
+    BackupJobView {
+        name: status.job.name.clone(),
+        repository: state.backups.repository_name(repository).into(),
+        vms: BackupJobVms { all: matches!(vms, VmSelection::AllExcept(_)), names },
+        next_run: next_run().filter(|_| !paused),
+        schedule,
+        zone,
+        keep,
+        prove: proof.map(|it| ProveBackup { check: it.check, timeout_ms: Some(it.timeout_ms) }),
+        paused,
+        overdue_after_ms,
+        last_success: status.last_success,
+        pending: status.pending,
+        failed: vms_of(&status.failed),
+        overdue: vms_of(&status.overdue),
+    }
+}

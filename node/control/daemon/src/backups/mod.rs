@@ -1,0 +1,44 @@
+//! Backups and restores (ADR 0054, ADR 0055).
+//!
+//! ```text
+//!   API, or the leader's scheduler --> tasks in the log --> each host's runner --> a worker process --> repository
+//!   API --> volumes with a source in the log --> the volume's writer --> readers --> a worker process <--'
+//! ```
+
+mod api;
+mod backup_task;
+mod definition;
+mod jobs;
+mod problems;
+mod reading;
+mod repositories;
+mod restore;
+mod restore_test;
+mod runner;
+mod scheduler;
+mod secrets;
+mod task_error;
+mod views;
+mod workers;
+
+pub(crate) use self::{
+    api::serve_disk,
+    problems::{JobStatus, problems},
+    reading::DaemonRestoreSource,
+    restore_test::probe_local_guest,
+    scheduler::lead,
+    secrets::local_secrets,
+    workers::check_repository,
+};
+use crate::api_helpers::DaemonApiService;
+
+/// Does this host's backup work, for as long as the daemon manages VMs.
+pub(crate) async fn run(api: &DaemonApiService) {
+    if !api.0.is_witness() {
+        tokio::join!(
+            Box::pin(runner::run(api)),
+            Box::pin(secrets::synchronize(&api.0)),
+            api.0.backups.readers.close_idle()
+        );
+    }
+}

@@ -1,0 +1,61 @@
+//! Opens backups for reading, and serves their data to this node's volumes.
+
+use std::{
+    ops::Range,
+    sync::{Arc, Weak},
+};
+
+use async_trait::async_trait;
+use pollux_api::ApiError;
+use pollux_disk::ReadSegment;
+use pollux_pools::RestoreSource;
+use pollux_state::{backup::BackupRepository, volume_restore::VolumeRestore};
+use pollux_wire::rpc_error_codes::BoxError;
+
+use super::workers::{self, repository_by_id, worker_error};
+use crate::{api_helpers::starting_error, daemon_context::DaemonContext, node_backups::OpenBackup};
+
+/// The reader of a backup, which is started if necessary.
+pub(super) async fn open_backup(
+    daemon: &DaemonContext,
+    repository: &BackupRepository,
+    backup: u64,
+) -> Result<Arc<OpenBackup>, ApiError> {
+    let open = async {
+        let worker = workers::open(daemon, repository).await?;
+        let contents =
+            worker.open_backup(backup).await.map_err(|error| worker_error(daemon, &repository.name, &error))?;
+        Ok(Arc::new(OpenBackup { worker, contents }))
+    };
+    daemon.backups.readers.get(repository, backup, Box::pin(open)).await
+}
+
+/// Like [`open_backup`], with the repository's present state.
+pub(super) async fn reopen_backup(
+    daemon: &DaemonContext,
+    repository: &BackupRepository,
+    backup: u64,
+) -> Result<Arc<OpenBackup>, ApiError> {
+    daemon.backups.readers.close(repository.id, backup);
+    open_backup(daemon, repository, backup).await
+}
+
+/// The readers, for this node's storage.
+pub(crate) struct DaemonRestoreSource(pub(crate) Weak<DaemonContext>);
+
+#[async_trait]
+impl RestoreSource for DaemonRestoreSource {
+    async fn read(&self, source: &VolumeRestore, range: Range<u64>) -> Result<Vec<ReadSegment>, BoxError> {
+        let daemon = self.0.upgrade().ok_or_else(starting_error)?;
+        let repository = repository_by_id(&daemon, source.repository)?;
+        // Opening goes on if the volume stops, as after a start that could not wait for it, so the next start succeeds.
+        let (owner, settings, backup) = (daemon.clone(), repository.clone(), source.backup);
+        let open = Box::pin(async move { open_backup(&owner, &settings, backup).await });
+        let open =
+            daemon.volumes().ok_or_else(starting_error)?.run_detached(open).await.ok_or_else(starting_error)??;
+        open.worker.read(&source.disk, range).await.map_err(|error| {
+            daemon.backups.readers.on_failure(repository.id, &open, &error);
+            worker_error(&daemon, &repository.name, &error).into()
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! API handlers for repositories.
+
+use futures::future::join_all;
+use pollux_api::{
+    AddRepository, ApiError, BackupTaskView, ConfirmRepositoryKey, ErrorCode, REPOSITORY_TIMEOUT_MS_DEFAULT,
+    RecoverySheetView, RemoveRepository, RepositoryCheckView, RepositoryHostCheck, RepositoryView, SecretText,
+    SetRepository, VerifyRepository,
+};
+use pollux_backup::{OpenWith, RecoveryKey, RepositoryLocation, S3Credentials, WorkerErrorKind};
+use pollux_http::Repositories;
+use pollux_state::{
+    BackupCommand,
+    backup::{BackupWork, RepositorySettings, SecretsId},
+};
+
+use super::{
+    secrets, views,
+    workers::{access, api_permit, find_repository, worker_error},
+};
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands, reject_on_witness},
+    node_backups::RepositorySecrets,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// The size of a file with CA certificates, at most, in bytes. Hosts send it to each other.
+const CA_BYTES_MAX: usize = 32 << 10;
+
+impl Repositories for DaemonApiService {
+    async fn repositories(&self) -> Result<Vec<RepositoryView>, ApiError> {
+        let state = self.applied();
+        let mut all: Vec<_> = state.backups.repositories.values().map(|it| views::repository(&state, it)).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    async fn add_repository(&self, request: AddRepository) -> Result<RepositoryCheckView, ApiError> {
+        let AddRepository { name, settings: given, as_of } = request;
+        let (key_confirmed, read_only, timeout_ms) = (false, as_of.is_some(), REPOSITORY_TIMEOUT_MS_DEFAULT);
+        let (location, secrets) = (String::new(), SecretsId(0));
+        let defaults =
+            RepositorySettings { location, secrets, key_confirmed, read_only, object_lock_ms: None, as_of, timeout_ms };
+        let settings = self.changed_settings(defaults, &given)?;
+        if settings.read_only && given.key.is_none() {
+            return Err(ApiError::invalid("a read-only repository must exist already")
+                .todo("give its recovery key: --key FILE"));
+        }
+        let command = BackupCommand::AddRepository { name: name.clone(), settings: settings.clone() }.into();
+        dry_run_commands(&self.0, &*self.state().await, [&command])?;
+
+        let is_new = given.key.is_none();
+        let secrets = self.try_settings(&name, &settings, given, None).await?;
+        let recovery_key = is_new.then(|| SecretText(secrets.keys.recovery.clone()));
+        let added = async {
+            secrets::store(&self.0, settings.secrets, secrets).await?;
+            self.propose(command).await
+        };
+        added.await.map_err(|error| match is_new {
+            true => error.todo(format!(
+                "unless `pollux repo list` shows it, delete the new files in {} and try again",
+                settings.location
+            )),
+            false => error,
+        })?;
+        Ok(RepositoryCheckView { recovery_key, ..self.check_repository(&name).await? })
+    }
+
+    async fn set_repository(&self, name: &str, request: SetRepository) -> Result<RepositoryCheckView, ApiError> {
+        let state = self.state().await;
+        let old = find_repository(&state, name)?;
+        let settings = self.changed_settings(old.settings.clone(), &request)?;
+        let expect = Box::new(old.settings.clone());
+        let command = BackupCommand::ChangeRepository { repository: old.id, expect, settings: settings.clone() }.into();
+        dry_run_commands(&self.0, &state, [&command])?;
+        let known = match secrets::fetch(&self.0, old).await {
+            Err(_) if request.key.is_some() => None,
+            known => Some(known?),
+        };
+        let master = known.as_ref().map(|known| known.keys.master.clone());
+        let secrets = self.try_settings(name, &settings, request, known).await?;
+        if master.is_some_and(|master| master != secrets.keys.master) {
+            let message = format!("{} is another repository than {name}", settings.location);
+            return Err(ApiError::invalid(message).todo("add it under its own name: `pollux repo add`"));
+        }
+        secrets::store(&self.0, settings.secrets, secrets).await?;
+        self.propose(command).await?;
+        self.check_repository(name).await
+    }
+
+    async fn remove_repository(&self, name: &str, request: RemoveRepository) -> Result<RepositoryView, ApiError> {
+        let state = self.state().await;
+        let repository = find_repository(&state, name)?;
+        if !(repository.settings.key_confirmed || request.force) {
+            let message = format!(
+                "the cluster may have the only copy of the recovery key of repository {name}, and would forget it"
+            );
+            let todo = format!(
+                "keep a copy (`pollux repo key {name}`) and confirm it (`pollux repo confirm {name}`), or add --force"
+            );
+            return Err(ApiError::new(ErrorCode::DataLossRisk, message).todo(todo));
+        }
+        self.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
+        Ok(views::repository(&state, repository))
+    }
+
+    async fn recovery_sheet(&self, name: &str) -> Result<RecoverySheetView, ApiError> {
+        reject_on_witness(&self.0, "get a repository's key")?;
+        let state = self.state().await;
+        let repository = find_repository(&state, name)?;
+        let key = SecretText(secrets::fetch(&self.0, repository).await?.keys.recovery);
+        Ok(RecoverySheetView { repository: name.into(), location: repository.settings.location.clone(), key })
+    }
+
+    async fn confirm_repository_key(
+        &self,
+        name: &str,
+        request: ConfirmRepositoryKey,
+    ) -> Result<RepositoryView, ApiError> {
+        let (right, typed) =
+            (RecoveryKey::from_input(&self.recovery_sheet(name).await?.key.0), RecoveryKey::from_input(&request.key.0));
+        if typed != right && typed.corrected() != Some(right) {
+            return Err(ApiError::new(
+                ErrorCode::WrongRepositoryKey,
+                format!("this is not the recovery key of repository {name}"),
+            )
+            .todo(format!("make a new copy: `pollux repo key {name}`")));
+        }
+        let state = self.applied();
+        let old = find_repository(&state, name)?;
+        let (expect, settings) =
+            (Box::new(old.settings.clone()), RepositorySettings { key_confirmed: true, ..old.settings.clone() });
+        self.propose(BackupCommand::ChangeRepository { repository: old.id, expect, settings }.into()).await?;
+        let state = self.applied();
+        Ok(views::repository(&state, find_repository(&state, name)?))
+    }
+
+    async fn check_repository(&self, name: &str) -> Result<RepositoryCheckView, ApiError> {
+        let (state, down, index) = (self.state().await, self.down().await, self.consensus().watch().borrow().applied);
+        let repository = find_repository(&state, name)?;
+        let hosts: Vec<_> = state.hosts().map(|node| (node.id, node.name.clone(), down.contains(&node.id))).collect();
+        let checks = hosts.into_iter().map(|(id, node, is_down)| async move {
+            let reply = if is_down {
+                None
+            } else {
+                rpc_client::query(&self.0, id, ask::CheckRepository(repository.id, index)).await
+            };
+            let error = reply
+                .map_or_else(|| Some(format!("{node} does not respond")), |it| it.err().map(|error| error.message));
+            RepositoryHostCheck { node, error }
+        });
+        Ok(RepositoryCheckView {
+            hosts: join_all(checks).await,
+            repository: views::repository(&state, repository),
+            recovery_key: None,
+        })
+    }
+
+    async fn prune_repository(&self, name: &str) -> Result<BackupTaskView, ApiError> {
+        self.queue_task(find_repository(&*self.state().await, name)?.id, None, BackupWork::Prune).await
+    }
+
+    async fn verify_repository(&self, name: &str, request: VerifyRepository) -> Result<BackupTaskView, ApiError> {
+        let work = BackupWork::Verify { percent: request.percent };
+        self.queue_task(find_repository(&*self.state().await, name)?.id, None, work).await
+    }
+}
+
+impl DaemonApiService {
+    /// The settings after a change, with a new name for the secrets.
+    fn changed_settings(
+        &self,
+        old: RepositorySettings,
+        change: &SetRepository,
+    ) -> Result<RepositorySettings, ApiError> {
+        reject_on_witness(&self.0, "set up a backup repository")?;
+        let typed = change.location.as_ref().unwrap_or(&old.location);
+        let location: RepositoryLocation = typed
+            .parse()
+            .map_err(|error| ApiError::invalid(format!("the location of the repository is invalid: {error}")))?;
+        let settings = RepositorySettings {
+            location: location.to_string(),
+            secrets: SecretsId(self.random_id()),
+            key_confirmed: old.key_confirmed || change.key.is_some(),
+            read_only: change.read_only.unwrap_or(old.read_only),
+            object_lock_ms: change.lock_ms.or(old.object_lock_ms).filter(|ms| *ms > 0),
+            as_of: old.as_of,
+            timeout_ms: change.timeout_ms.unwrap_or(old.timeout_ms),
+        };
+        let needs_s3 = settings.object_lock_ms.is_some() || settings.as_of.is_some();
+        if !is_s3(&settings) && (needs_s3 || change.credentials.is_some() || change.ca_certificates.is_some()) {
+            return Err(ApiError::invalid(
+                "--credentials, --ca, --lock and --as-of apply only to S3, not to a directory",
+            ));
+        }
+        Ok(settings)
+    }
+
+    /// Opens the repository from this host, or creates it if there is no key. Returns the secrets that did so.
+    async fn try_settings(
+        &self,
+        name: &str,
+        settings: &RepositorySettings,
+        given: SetRepository,
+        known: Option<RepositorySecrets>,
+    ) -> Result<RepositorySecrets, ApiError> {
+        let credentials = given.credentials.map(|text| text.0.parse::<S3Credentials>()).transpose();
+        let credentials =
+            credentials.map_err(|error| ApiError::invalid(format!("the credentials file is invalid: {error}")))?;
+        if given.ca_certificates.as_ref().is_some_and(|pem| pem.len() > CA_BYTES_MAX) {
+            return Err(ApiError::invalid(format!("the CA file is larger than {CA_BYTES_MAX} bytes"))
+                .todo("give only the server's CA"));
+        }
+        let for_s3 = known.as_ref().filter(|_| is_s3(settings));
+        let credentials = credentials.or_else(|| for_s3?.credentials.clone());
+        let ca_certificates = given.ca_certificates.or_else(|| for_s3?.ca_certificates.clone());
+        if is_s3(settings) && credentials.is_none() {
+            return Err(ApiError::invalid("a repository on S3 needs an access key")
+                .todo("give it in a file: --credentials FILE"));
+        }
+        let with = match (given.key, known) {
+            (Some(typed), _) => OpenWith::RecoveryKey(typed.0),
+            (None, Some(known)) => OpenWith::Keys(Box::new(known.keys)),
+            (None, None) => OpenWith::NewKey,
+        };
+        let _permit = api_permit(&self.0).await?;
+        match self.0.backups.program.open(access(settings, credentials.clone(), ca_certificates.clone()), with).await {
+            Ok((_, keys)) => Ok(RepositorySecrets { keys, credentials, ca_certificates }),
+            Err(error) if error.kind == WorkerErrorKind::AlreadyExists => {
+                Err(worker_error(&self.0, name, &error).todo("add --key FILE"))
+            }
+            Err(error) => Err(worker_error(&self.0, name, &error).todo("nothing was changed")),
+        }
+    }
+
+    pub(super) fn random_id(&self) -> u64 {
+        let mut bytes = [0; 8];
+        self.0.minter().fill(&mut bytes);
+        u64::from_le_bytes(bytes)
+    }
+}
+
+fn is_s3(settings: &RepositorySettings) -> bool {
+    matches!(settings.location.parse(), Ok(RepositoryLocation::S3(_)))
+}

@@ -1,0 +1,177 @@
+//! Boots a backup as a temporary VM with disconnected NICs, and asks its guest agent (ADR 0055).
+
+use std::time::Duration;
+
+use pollux_api::{ApiError, ErrorCode, RestoreBackup};
+use pollux_qemu::{GuestProbe, GuestProbeReply};
+use pollux_state::{
+    ClusterState, Command, VmCommand, VolumeCommand,
+    backup::{BackupRepository, BackupTask, BackupTaskId, ProofSettings},
+    id::VmId,
+    text_sanitizing::duration,
+    vm::{DesiredVmState, VmOwnershipPhase, VmStopCause},
+    volume::Volume,
+};
+use pollux_wire::rpc_error_codes::RemoteError;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    task_error::{TaskError, unless_cancelled},
+    workers::{self, worker_error},
+};
+use crate::{
+    api_helpers::DaemonApiService,
+    daemon_context::DaemonContext,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// The interval at which the guest is asked, and at which a failed check is repeated.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for the temporary VM to be removed. The leader does the rest.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) async fn run(
+    api: &DaemonApiService,
+    &BackupTask { id: task, attempts, .. }: &BackupTask,
+    repository: &BackupRepository,
+    (backup, proof): (u64, &ProofSettings),
+    cancel: &CancellationToken,
+) -> Result<(), TaskError> {
+    if !clean_up(api, task).await {
+        return Err(TaskError::Interrupted("the temporary VM of an earlier attempt cannot be removed".into()));
+    }
+    // The VM of an earlier attempt stays for as long as its host is down.
+    let name = if attempts > 1 { format!("proof-{}-{attempts}", task.0) } else { format!("proof-{}", task.0) };
+    let request = RestoreBackup { name: Some(name), start: true, ..RestoreBackup::default() };
+    let tested = async {
+        // Not cancelled halfway, or its journal would stay.
+        let vm = VmId(Box::pin(api.restore(repository, backup, request, Some(task))).await?.vm.id);
+        api.0.backups.set_phase(task, "waiting for the guest", 0);
+        unless_cancelled(cancel, async { Ok(test(api, vm, proof).await?) }).await
+    };
+    let tested = Box::pin(tested).await;
+    clean_up(api, task).await;
+    tested?;
+    if !repository.settings.read_only {
+        let marked = workers::open(&api.0, repository).await?.mark_proven(backup).await;
+        marked.map_err(|error| worker_error(&api.0, &repository.name, &error))?;
+    }
+    Ok(())
+}
+
+async fn test(api: &DaemonApiService, vm: VmId, proof: &ProofSettings) -> Result<(), ApiError> {
+    let mut last_failure = "the guest agent has not responded; the guest needs `qemu-guest-agent`".to_owned();
+    let attempts = async {
+        loop {
+            let state = api.applied();
+            let it = state.vms.get(&vm).ok_or_else(|| failed("somebody has deleted the temporary VM".into()))?;
+            if let VmOwnershipPhase::Stopped { cause: VmStopCause::StartFailed(reason) } = &it.phase {
+                last_failure = format!("the VM does not start: {reason}");
+            }
+            if let Some(reason) =
+                state.restoring_volume_of(&it.spec).and_then(|it| it.restore.as_ref()?.failure.clone())
+            {
+                last_failure = format!("its data cannot be read: {reason}");
+            }
+            let is_windows = it.spec.windows;
+            drop(state);
+            if probe(api, vm, GuestProbe::Ping).await.is_ok() {
+                let Some(command) = &proof.check else { return Ok(()) };
+                last_failure = "the check has not finished".into();
+                match check(api, vm, command, is_windows).await {
+                    Ok(Some(0)) => return Ok(()),
+                    Ok(Some(code)) => last_failure = format!("the check has failed with exit code {code}"),
+                    Ok(None) => last_failure = "the check was killed by a signal".into(),
+                    Err(RemoteError(reason)) => last_failure = format!("the check cannot be run: {reason}"),
+                }
+                sleep(CHECK_INTERVAL).await;
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    let result = timeout(Duration::from_millis(proof.timeout_ms), attempts).await;
+    result.unwrap_or_else(|_| Err(failed(format!("after {}, {last_failure}", duration(proof.timeout_ms)))))
+}
+
+/// Runs a shell command in the guest, and returns its exit code.
+async fn check(api: &DaemonApiService, vm: VmId, command: &str, is_windows: bool) -> Result<Option<i64>, RemoteError> {
+    let (program, flag) = if is_windows { ("cmd.exe", "/c") } else { ("/bin/sh", "-c") };
+    let start = GuestProbe::Start { program: program.into(), arguments: vec![flag.into(), command.into()] };
+    let pid =
+        probe(api, vm, start).await?.pid.ok_or_else(|| RemoteError("the guest agent has not started it".into()))?;
+    loop {
+        let status = probe(api, vm, GuestProbe::Status { pid }).await?;
+        if status.exited {
+            return Ok(status.exitcode);
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+async fn probe(api: &DaemonApiService, vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError> {
+    let owner = api
+        .applied()
+        .vms
+        .get(&vm)
+        .and_then(|vm| vm.phase.owner())
+        .ok_or_else(|| RemoteError("the VM does not run".into()))?;
+    rpc_client::query_owner(&api.0, owner.node, ask::ProbeGuest(vm, probe))
+        .await
+        .map_err(|error| RemoteError(error.to_string()))
+}
+
+/// Asks the agent of a restore test's guest on this node. No other guest runs commands for the cluster.
+pub(crate) async fn probe_local_guest(
+    daemon: &DaemonContext,
+    vm: VmId,
+    probe: &GuestProbe,
+) -> Result<GuestProbeReply, RemoteError> {
+    let state = daemon.applied();
+    let vms = daemon.vms().filter(|_| state.vms.get(&vm).is_some_and(|vm| state.is_test_vm(vm)));
+    vms.ok_or_else(|| RemoteError("the VM is not a restore test".into()))?
+        .probe(vm, probe)
+        .await
+        .map_err(|error| RemoteError(error.to_string()))
+}
+
+fn failed(reason: String) -> ApiError {
+    ApiError::new(ErrorCode::RestoreTestFailed, reason)
+}
+
+/// The next step in removing a test's VM and volumes. `None`: they are gone, or their host is down. `Some(None)`: the VM is stopping.
+pub(super) fn cleanup_step(state: &ClusterState, task: BackupTaskId) -> Option<Option<Command>> {
+    let is_unreachable = |volume: &Volume| {
+        let owner = volume.user.and_then(|vm| state.vms.get(&vm)?.phase.owner());
+        owner.is_some_and(|owner| state.availability.down.contains(&owner.node))
+    };
+    let (volume, _) =
+        state.restoring_volumes().find(|(it, restore)| restore.test == Some(task) && !is_unreachable(it))?;
+    let Some(vm) = volume.user.and_then(|vm| state.vms.get(&vm)) else {
+        return Some(Some(VolumeCommand::DeleteVolume { volume: volume.id, expect: volume.generation }.into()));
+    };
+    let desired = DesiredVmState::Stopped { force: true };
+    Some(if vm.desired != desired {
+        Some(VmCommand::SetDesired { vm: vm.id, desired, home: None }.into())
+    } else {
+        vm.phase.owner().is_none().then(|| VmCommand::DeleteVm { vm: vm.id }.into())
+    })
+}
+
+/// False if something is left.
+async fn clean_up(api: &DaemonApiService, task: BackupTaskId) -> bool {
+    let steps = async {
+        while let Some(step) = cleanup_step(&api.applied(), task) {
+            let has_progressed = match step {
+                Some(command) => api.propose(command).await.is_ok(),
+                None => false,
+            };
+            if !has_progressed {
+                sleep(CLEANUP_INTERVAL).await;
+            }
+        }
+    };
+    timeout(CLEANUP_TIMEOUT, steps).await.is_ok()
+}

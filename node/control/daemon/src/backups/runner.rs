@@ -1,0 +1,195 @@
+//! Claims the backup tasks that are for this host, runs them, and reports their results.
+//!
+//! It is level-triggered. An interrupted task stays in the log, and whichever host it is then for claims it again.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_state::{
+    BackupCommand, ClusterState,
+    backup::{BackupTask, BackupTaskId, BackupTaskResult, BackupTaskTerm, BackupWork},
+    id::Owner,
+    limits::BACKUP_ATTEMPTS_MAX,
+    vm::{DesiredVmState, VmOwnershipPhase},
+};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    backup_task, restore_test,
+    task_error::{TaskError, unless_cancelled},
+    views,
+    workers::{self, repository_by_id, worker_error},
+};
+use crate::api_helpers::{DaemonApiService, proposal, wait_applied};
+
+/// Backups that one host makes at the same time. It also runs one restore test, and one other task.
+const BACKUPS_MAX: usize = 2;
+/// The time between two looks at the queue: at least, and at most.
+const REVIEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const REVIEW_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The pause after an interruption, which doubles with each attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Damaged backups that a verification names.
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Slot {
+    Backup,
+    RestoreTest,
+    Maintenance,
+}
+
+impl Slot {
+    fn of(task: &BackupTask) -> Self {
+        match task.work {
+            BackupWork::Backup { .. } => Self::Backup,
+            BackupWork::Prove { .. } => Self::RestoreTest,
+            BackupWork::Prune | BackupWork::Verify { .. } => Self::Maintenance,
+        }
+    }
+}
+
+/// Never returns.
+pub(super) async fn run(api: &DaemonApiService) {
+    let Some(me) = api.0.volumes().map(pollux_pools::NodeStorage::owner) else { return };
+    let (mut applied, mut attempts) = (api.consensus().watch(), JoinSet::new());
+    let mut running = BTreeMap::<BackupTaskId, (Slot, CancellationToken)>::new();
+    loop {
+        let state = applied.borrow_and_update().state.clone();
+        let is_ours = |task: &&BackupTask| task.ended.is_none() && state.backup_task_host(task) == Some(me.node);
+        let lost = running.iter().filter(|(id, _)| state.backups.tasks.get(id).filter(is_ours).is_none());
+        lost.for_each(|(_, (_, cancel))| cancel.cancel());
+        for task in state.backups.tasks.find(BackupTaskTerm::Active).filter(is_ours) {
+            let slot = Slot::of(task);
+            let has_room = running.values().filter(|(it, _)| *it == slot).count()
+                < if slot == Slot::Backup { BACKUPS_MAX } else { 1 };
+            if has_room && !running.contains_key(&task.id) && is_ready(api, &state, task) {
+                let (api, id, cancel) = (DaemonApiService(Arc::clone(&api.0)), task.id, CancellationToken::new());
+                running.insert(id, (slot, cancel.clone()));
+                attempts.spawn(Box::pin(async move {
+                    attempt(&api, me, id, &cancel).await;
+                    api.0.backups.progress.lock().remove(&id);
+                    id
+                }));
+            }
+        }
+        let is_idle = state.backups.tasks.find(BackupTaskTerm::Active).next().is_none();
+        drop(state);
+        tokio::time::sleep(REVIEW_INTERVAL_MIN).await;
+        tokio::select! {
+            Some(Ok(id)) = attempts.join_next() => drop(running.remove(&id)),
+            Ok(()) = applied.changed() => {}
+            // A guest becomes ready without an entry in the log.
+            () = tokio::time::sleep(REVIEW_INTERVAL_MAX), if !is_idle => {}
+            else => return,
+        }
+    }
+}
+
+fn is_ready(api: &DaemonApiService, state: &ClusterState, task: &BackupTask) -> bool {
+    let vm = task.vm.filter(|_| task.is_backup()).and_then(|vm| state.vms.get(&vm));
+    let is_steady = vm.is_none_or(|vm| match vm.phase {
+        VmOwnershipPhase::Stopped { .. } => vm.desired != DesiredVmState::Running,
+        VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+            api.0.vms().and_then(|vms| vms.status(vm.id)).is_some_and(|status| status.gate.is_some())
+        }
+    });
+    is_steady && state.backup_task_blocker(task).is_none()
+}
+
+async fn attempt(api: &DaemonApiService, me: Owner, id: BackupTaskId, cancel: &CancellationToken) {
+    let incarnation = me.incarnation;
+    if !commit(api, BackupCommand::ClaimBackupTask { task: id, incarnation }).await {
+        return tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let Some(task) = api.applied().backups.tasks.get(&id).filter(|it| it.ended.is_none()).cloned() else { return };
+    api.0.backups.set_phase(id, "opening the repository", 0);
+    let error = match Box::pin(execute(api, &task, cancel)).await {
+        Ok(result) => return report(api, me, id, result).await,
+        Err(_) if cancel.is_cancelled() => return,
+        Err(TaskError::Interrupted(reason)) if task.attempts < BACKUP_ATTEMPTS_MAX => {
+            tracing::info!(task = id.0, reason, "a backup task was interrupted, and will be repeated");
+            api.0.backups.set_phase(id, &format!("waiting to try again: {reason}"), 0);
+            cancel.run_until_cancelled(tokio::time::sleep(RETRY_DELAY * (1 << task.attempts.saturating_sub(1)))).await;
+            return;
+        }
+        Err(TaskError::Interrupted(reason)) => ApiError::new(
+            ErrorCode::OperationFailed,
+            format!("it was interrupted {BACKUP_ATTEMPTS_MAX} times, last because {reason}"),
+        ),
+        Err(TaskError::Failed(error)) => error,
+    };
+    let code = serde_json::json!(error.code).as_str().unwrap_or_default().to_owned();
+    let reason = if error.todo.is_empty() { error.message } else { format!("{}; {}", error.message, error.todo) };
+    report(api, me, id, BackupTaskResult::Failed { code, reason }).await;
+}
+
+async fn report(api: &DaemonApiService, me: Owner, task: BackupTaskId, result: BackupTaskResult) {
+    commit(api, BackupCommand::EndBackupTask { task, incarnation: me.incarnation, result }).await;
+}
+
+/// Proposes until the log has decided. False if it refuses.
+async fn commit(api: &DaemonApiService, command: BackupCommand) -> bool {
+    let entry = api.consensus().propose_until_applied(proposal(&api.0, api.0.minter().next_id(), command.into())).await;
+    wait_applied(&api.0, entry.index).await;
+    entry.outcome.into_result().is_ok()
+}
+
+async fn execute(
+    api: &DaemonApiService,
+    task: &BackupTask,
+    cancel: &CancellationToken,
+) -> Result<BackupTaskResult, TaskError> {
+    let repository = repository_by_id(&api.0, task.repository)?;
+    let failed = |error| worker_error(&api.0, &repository.name, &error);
+    let open = async |phase| {
+        let worker = workers::open(&api.0, &repository).await?;
+        api.0.backups.set_phase(task.id, phase, 0);
+        Ok::<_, ApiError>(worker)
+    };
+    match &task.work {
+        BackupWork::Backup { full, .. } => {
+            backup_task::run(api, task, &repository, *full, cancel).await.map(BackupTaskResult::BackedUp)
+        }
+        BackupWork::Prove { backup, proof } => {
+            restore_test::run(api, task, &repository, (*backup, proof), cancel).await.map(|()| BackupTaskResult::Passed)
+        }
+        BackupWork::Prune => {
+            let (used_bytes, deleted_bytes) =
+                unless_cancelled(cancel, async { Ok(open("pruning").await?.prune().await.map_err(failed)?) }).await?;
+            Ok(BackupTaskResult::Pruned { used_bytes, deleted_bytes })
+        }
+        BackupWork::Verify { percent } => {
+            let found = unless_cancelled(cancel, async {
+                Ok(open("verifying").await?.verify(*percent).await.map_err(failed)?)
+            })
+            .await?;
+            damage_error(&found).map_or(Ok(BackupTaskResult::Passed), |error| Err(error.into()))
+        }
+    }
+}
+
+fn damage_error(found: &pollux_backup::VerifyFindings) -> Option<ApiError> {
+    let (files, backups) = (&found.damaged_files, &found.damaged_backups);
+    let named: Vec<_> = backups
+        .iter()
+        .rev()
+        .take(NAMED_MAX)
+        .map(|it| format!("{} of VM {}", &views::backup_id(it.id)[..8], it.vm))
+        .collect();
+    let more =
+        backups.len().checked_sub(NAMED_MAX + 1).map(|more| format!(" and {} more", more + 1)).unwrap_or_default();
+    let (message, todo) = match (backups.is_empty(), files.first()) {
+        (true, None) => return None,
+        (true, Some(first)) => (
+            format!("damaged files: {}, such as {first}. No listed backup depends on them", files.len()),
+            "check the storage, and delete damaged files in its directory `snapshots`, which stop pruning",
+        ),
+        (false, _) => (
+            format!("these backups have lost data: {}{more}", named.join(", ")),
+            "check the storage; the VMs' next backups resend what their disks still have; delete the backups that stay damaged",
+        ),
+    };
+    Some(ApiError::new(ErrorCode::BackupDamaged, message).todo(todo))
+}

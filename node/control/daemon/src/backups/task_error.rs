@@ -1,0 +1,26 @@
+//! The ways in which an attempt at a task ends without a result.
+
+use pollux_api::ApiError;
+use tokio_util::sync::CancellationToken;
+
+#[derive(Debug)]
+pub(super) enum TaskError {
+    /// Another attempt may succeed, such as after the VM's migration.
+    Interrupted(String),
+    Failed(ApiError),
+}
+
+impl From<ApiError> for TaskError {
+    fn from(error: ApiError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Runs `work` unless the task is cancelled first.
+pub(super) async fn unless_cancelled<T>(
+    cancel: &CancellationToken,
+    work: impl Future<Output = Result<T, TaskError>>,
+) -> Result<T, TaskError> {
+    let result = cancel.run_until_cancelled(Box::pin(work)).await;
+    result.unwrap_or_else(|| Err(TaskError::Interrupted("it is no longer for this host".into())))
+}

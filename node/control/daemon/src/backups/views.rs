@@ -1,0 +1,106 @@
+//! Converts the backup state to the API's views.
+
+use pollux_api::{
+    ApiError, BackupReportView, BackupTaskKind, BackupTaskState, BackupTaskView, BackupView, ErrorCode, RepositoryView,
+};
+use pollux_backup::BackupInfo;
+use pollux_state::{
+    ClusterState,
+    backup::{BackupReport, BackupRepository, BackupTask, BackupTaskResult, BackupWork, RepositorySettings},
+};
+
+use crate::vms::spec_conversions::vm_name;
+
+pub(super) fn backup_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+pub(super) fn repository(state: &ClusterState, repository: &BackupRepository) -> RepositoryView {
+    let RepositorySettings { location, key_confirmed, read_only, object_lock_ms: lock_ms, as_of, timeout_ms, .. } =
+        repository.settings.clone();
+    let mut maintenance = state.backups.tasks_of(None).filter(|task| task.repository == repository.id);
+    let used_bytes = maintenance.find_map(|task| Some(pruned(task)?.0));
+    let BackupRepository { locked_until, added, .. } = *repository;
+    RepositoryView {
+        name: repository.name.clone(),
+        location,
+        read_only,
+        key_confirmed,
+        lock_ms,
+        locked_until,
+        as_of,
+        timeout_ms,
+        used_bytes,
+        added,
+    }
+}
+
+/// The bytes in use and those deleted, after a prune.
+fn pruned(task: &BackupTask) -> Option<(u64, u64)> {
+    let Some((_, BackupTaskResult::Pruned { used_bytes, deleted_bytes })) = task.ended else { return None };
+    Some((used_bytes, deleted_bytes))
+}
+
+pub(super) fn backup(repository: &str, info: BackupInfo) -> BackupView {
+    let BackupInfo { id, vm, job, time, quiesced, proven, disk_bytes, added_bytes, vm_identity: _ } = info;
+    BackupView {
+        id: backup_id(id),
+        repository: repository.into(),
+        vm,
+        time,
+        job,
+        quiesced,
+        proven,
+        disk_bytes,
+        added_bytes,
+    }
+}
+
+pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
+    let (kind, backup) = match task.work {
+        BackupWork::Backup { .. } => (BackupTaskKind::Backup, task.report().map(|report| report.backup)),
+        BackupWork::Prove { backup, .. } => (BackupTaskKind::Prove, Some(backup)),
+        BackupWork::Prune => (BackupTaskKind::Prune, None),
+        BackupWork::Verify { .. } => (BackupTaskKind::Verify, None),
+    };
+    let (what, vm) = (state.describe_backup_task(task), task.vm.map(|vm| vm_name(state, vm)));
+    let (status, error) = match task.ended.as_ref().map(|(_, result)| result) {
+        None if state.is_backup_task_running(task) => (BackupTaskState::Running, None),
+        None => (BackupTaskState::Queued, None),
+        Some(BackupTaskResult::Cancelled) => {
+            (BackupTaskState::Cancelled, Some(ApiError::new(ErrorCode::Cancelled, format!("{what} was cancelled"))))
+        }
+        Some(BackupTaskResult::Failed { code, reason }) => {
+            let code = serde_json::from_value(code.as_str().into()).unwrap_or_default();
+            (BackupTaskState::Failed, Some(ApiError::new(code, format!("{what} has failed: {reason}"))))
+        }
+        Some(BackupTaskResult::BackedUp(_) | BackupTaskResult::Passed | BackupTaskResult::Pruned { .. }) => {
+            (BackupTaskState::Succeeded, None)
+        }
+    };
+    let report = |it: &BackupReport| {
+        let BackupReport { time, quiesced, read_bytes, added_bytes, untracked_bytes, .. } = *it;
+        BackupReportView { time, quiesced, read_bytes, added_bytes, untracked_bytes }
+    };
+    BackupTaskView {
+        id: task.id.0,
+        kind,
+        state: status,
+        repository: state.backups.repository_name(task.repository).into(),
+        job: task.job.and_then(|job| Some(state.backups.jobs.get(&job)?.name.clone())),
+        node: task.runner.map(|runner| state.node_name(runner.node)),
+        queued: task.queued,
+        ended: task.ended.as_ref().map(|(at, _)| *at),
+        waits_for: (status == BackupTaskState::Queued)
+            .then(|| state.backup_task_blocker(task))
+            .flatten()
+            .map(Into::into),
+        progress: None,
+        backup: backup.map(backup_id),
+        report: task.report().map(report),
+        deleted_bytes: pruned(task).map(|(_, deleted)| deleted),
+        error: error.map(|error| vm.iter().fold(error, ApiError::vm)),
+        what,
+        vm,
+    }
+}

@@ -1,0 +1,95 @@
+//! Finds repositories, starts workers for them, and converts their errors.
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_backup::{BackupWorker, OpenWith, RepositoryAccess, S3Credentials, WorkerError, WorkerErrorKind};
+use pollux_state::{
+    ClusterState, Refusal,
+    backup::{BackupRepository, RepositoryId, RepositorySettings},
+};
+use tokio::sync::SemaphorePermit;
+
+use super::secrets;
+use crate::{
+    api_helpers::{refusal_error, reject_on_witness, wait_applied},
+    daemon_context::DaemonContext,
+    name_list_format::format_names,
+    name_lookup::not_found,
+    node_backups::RepositorySecrets,
+};
+
+pub(super) fn find_repository<'a>(state: &'a ClusterState, name: &str) -> Result<&'a BackupRepository, ApiError> {
+    let names = state.backups.repositories.values().map(|it| it.name.as_str());
+    let missing = || not_found(ErrorCode::RepositoryNotFound, "repository", name, names, "pollux repo list");
+    state.backups.repository_named(name).ok_or_else(missing)
+}
+
+pub(super) fn repository_by_id(daemon: &DaemonContext, id: RepositoryId) -> Result<BackupRepository, ApiError> {
+    daemon.applied().backups.repositories.get(&id).cloned().ok_or_else(|| refusal_error(&Refusal::NoSuchRepository))
+}
+
+/// The repository of this name, or else the only writable one.
+pub(super) fn destination(state: &ClusterState, name: Option<&str>) -> Result<RepositoryId, ApiError> {
+    if let Some(name) = name {
+        return Ok(find_repository(state, name)?.id);
+    }
+    match &state.backups.repositories.values().filter(|it| !it.settings.read_only).collect::<Vec<_>>()[..] {
+        [only] => Ok(only.id),
+        [] => Err(ApiError::new(ErrorCode::RepositoryNotFound, "the cluster has no writable backup repository")
+            .todo("add one: `pollux repo add NAME LOCATION`")),
+        all => {
+            let names = format_names("destination", all.iter().map(|it| it.name.as_str()));
+            Err(ApiError::invalid(format!("the cluster has the backup {names}")).todo("choose one: --to REPOSITORY"))
+        }
+    }
+}
+
+pub(super) fn access(
+    settings: &RepositorySettings,
+    credentials: Option<S3Credentials>,
+    ca_certificates: Option<String>,
+) -> RepositoryAccess {
+    let RepositorySettings { location, object_lock_ms, as_of, timeout_ms, .. } = settings.clone();
+    RepositoryAccess { location, credentials, ca_certificates, object_lock_ms, as_of, timeout_ms, cache: None }
+}
+
+/// Starts a worker that has opened the repository.
+pub(super) async fn open(daemon: &DaemonContext, repository: &BackupRepository) -> Result<BackupWorker, ApiError> {
+    reject_on_witness(daemon, "use a backup repository")?;
+    let RepositorySecrets { keys, credentials, ca_certificates } = secrets::fetch(daemon, repository).await?;
+    let cache = Some(secrets::cache_path(daemon, repository.id));
+    let access = RepositoryAccess { cache, ..access(&repository.settings, credentials, ca_certificates) };
+    let opened = daemon.backups.program.open(access, OpenWith::Keys(Box::new(keys))).await;
+    Ok(opened.map_err(|error| worker_error(daemon, &repository.name, &error))?.0)
+}
+
+/// Waits until an API request may start a worker.
+pub(super) async fn api_permit(daemon: &DaemonContext) -> Result<SemaphorePermit<'_>, ApiError> {
+    daemon.backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// Opens a repository from this host, once that has applied the log up to `index`.
+pub(crate) async fn check_repository(daemon: &DaemonContext, id: RepositoryId, index: u64) -> Result<(), ApiError> {
+    wait_applied(daemon, index).await;
+    let (repository, _permit) = (repository_by_id(daemon, id)?, api_permit(daemon).await?);
+    open(daemon, &repository).await.map(drop)
+}
+
+pub(super) fn worker_error(daemon: &DaemonContext, repository: &str, error: &WorkerError) -> ApiError {
+    let code = match error.kind {
+        WorkerErrorKind::Invalid => ErrorCode::InvalidArgument,
+        WorkerErrorKind::WrongKey => ErrorCode::WrongRepositoryKey,
+        WorkerErrorKind::AlreadyExists => ErrorCode::AlreadyExists,
+        WorkerErrorKind::NoSuchBackup => ErrorCode::BackupNotFound,
+        WorkerErrorKind::Unavailable => ErrorCode::RepositoryUnavailable,
+        WorkerErrorKind::Full => ErrorCode::InsufficientSpace,
+        WorkerErrorKind::Locked => ErrorCode::OperationInProgress,
+        WorkerErrorKind::Damaged => ErrorCode::BackupDamaged,
+        WorkerErrorKind::Crashed => ErrorCode::OperationFailed,
+    };
+    let node = daemon.identity.name();
+    let converted = ApiError::new(code, format!("repository {repository}, on {node}: {error}")).node(node);
+    if error.kind == WorkerErrorKind::Damaged {
+        return converted.todo(format!("find the affected backups: `pollux repo verify {repository} --read 100`"));
+    }
+    converted
+}

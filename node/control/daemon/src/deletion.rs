@@ -1,0 +1,34 @@
+//! Chooses between deleting for good and the recycle bin.
+
+use pollux_state::{
+    ClusterState, Command, RecycleBinCommand, VmCommand, VolumeCommand,
+    feature_level::BACKUPS_SINCE,
+    id::{Generation, VmId, VolumeId},
+};
+
+/// Whether a deletion can be undone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deletion {
+    Permanent,
+    Recycled,
+}
+
+impl Deletion {
+    pub(crate) fn new(state: &ClusterState, now: bool) -> Self {
+        if now || state.level < BACKUPS_SINCE { Self::Permanent } else { Self::Recycled }
+    }
+
+    pub(crate) fn of_vm(self, vm: VmId) -> Command {
+        match self {
+            Self::Permanent => VmCommand::DeleteVm { vm }.into(),
+            Self::Recycled => RecycleBinCommand::RecycleVm { vm }.into(),
+        }
+    }
+
+    pub(crate) fn of_volume(self, volume: VolumeId, expect: Generation) -> Command {
+        match self {
+            Self::Permanent => VolumeCommand::DeleteVolume { volume, expect }.into(),
+            Self::Recycled => RecycleBinCommand::RecycleVolume { volume, expect }.into(),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The workers that read backups: one for each backup, shared by its volumes and clients.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use pollux_api::{ApiError, ErrorCode};
+use pollux_backup::{BackupContents, BackupWorker, WorkerError, WorkerErrorKind};
+use pollux_state::backup::{BackupRepository, RepositoryId, RepositorySettings};
+use tokio::{sync::OnceCell, time::Instant};
+
+/// Backups that one host reads at the same time.
+const READERS_MAX: usize = 16;
+/// The time after which an unused reader ends.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A reader that meets damage is replaced after this long, in case the repository was repaired or pruned meanwhile.
+const REOPEN_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(crate) struct BackupReaders(Mutex<HashMap<(RepositoryId, u64), Arc<ReaderSlot>>>);
+
+struct ReaderSlot {
+    settings: RepositorySettings,
+    created: Instant,
+    used: Mutex<Instant>,
+    /// All who wait for it share a failure.
+    reader: OnceCell<Result<Arc<OpenBackup>, ApiError>>,
+}
+
+pub(crate) struct OpenBackup {
+    pub(crate) worker: BackupWorker,
+    pub(crate) contents: BackupContents,
+}
+
+impl BackupReaders {
+    /// The reader of a backup, from `open` if there is none.
+    pub(crate) async fn get(
+        &self,
+        repository: &BackupRepository,
+        backup: u64,
+        open: impl Future<Output = Result<Arc<OpenBackup>, ApiError>>,
+    ) -> Result<Arc<OpenBackup>, ApiError> {
+        let slot = self.slot(repository, backup)?;
+        let opened = slot.reader.get_or_init(|| open).await.clone();
+        opened.inspect_err(|_| self.close_if(repository.id, backup, |it| Arc::ptr_eq(it, &slot)))
+    }
+
+    /// Lets the next user get a new reader. The present ones keep theirs.
+    pub(crate) fn close(&self, repository: RepositoryId, backup: u64) {
+        self.close_if(repository, backup, |_| true);
+    }
+
+    /// Closes a reader whose read has failed.
+    pub(crate) fn on_failure(&self, repository: RepositoryId, open: &Arc<OpenBackup>, error: &WorkerError) {
+        self.close_if(repository, open.contents.info.id, |slot| {
+            let is_due = error.kind != WorkerErrorKind::Damaged || slot.created.elapsed() > REOPEN_AFTER;
+            is_due && matches!(slot.reader.get(), Some(Ok(it)) if Arc::ptr_eq(it, open))
+        });
+    }
+
+    fn slot(&self, repository: &BackupRepository, backup: u64) -> Result<Arc<ReaderSlot>, ApiError> {
+        let (mut all, key, now) = (self.0.lock(), (repository.id, backup), Instant::now());
+        if let Some(slot) = all.get(&key).filter(|slot| slot.settings == repository.settings) {
+            *slot.used.lock() = now;
+            return Ok(slot.clone());
+        }
+        if all.len() >= READERS_MAX {
+            all.retain(|_, slot| is_in_use(slot));
+        }
+        if all.len() >= READERS_MAX {
+            let message = format!("this host is reading {READERS_MAX} backups already");
+            return Err(ApiError::new(ErrorCode::TooManyRequests, message).todo("wait for a restore to finish"));
+        }
+        let (settings, used) = (repository.settings.clone(), Mutex::new(now));
+        let slot = Arc::new(ReaderSlot { settings, created: now, used, reader: OnceCell::new() });
+        all.insert(key, slot.clone());
+        Ok(slot)
+    }
+
+    fn close_if(&self, repository: RepositoryId, backup: u64, condition: impl Fn(&Arc<ReaderSlot>) -> bool) {
+        self.0.lock().retain(|key, slot| *key != (repository, backup) || !condition(slot));
+    }
+
+    /// Never returns.
+    pub(crate) async fn close_idle(&self) {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT / 4).await;
+            self.0.lock().retain(|_, slot| is_in_use(slot) || slot.used.lock().elapsed() < IDLE_TIMEOUT);
+        }
+    }
+}
+
+fn is_in_use(slot: &Arc<ReaderSlot>) -> bool {
+    Arc::strong_count(slot) > 1 || matches!(slot.reader.get(), Some(Ok(open)) if Arc::strong_count(open) > 1)
+}

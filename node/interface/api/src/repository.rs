@@ -1,0 +1,132 @@
+//! Backup repositories.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The default time after which a repository's unresponsive storage counts as failed, in milliseconds.
+pub const REPOSITORY_TIMEOUT_MS_DEFAULT: u64 = 60_000;
+
+/// A text that must not appear in logs.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(transparent)]
+pub struct SecretText(pub String);
+
+impl fmt::Debug for SecretText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SecretText").finish_non_exhaustive()
+    }
+}
+
+/// Add a repository: a new one, or with a recovery key one that exists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddRepository {
+    /// Its name.
+    pub name: String,
+    /// Its settings. `location` is required.
+    pub settings: SetRepository,
+    /// Read a versioned bucket as it was at this time. The repository is then read-only.
+    #[serde(default)]
+    pub as_of: Option<u64>,
+}
+
+/// Settings of a repository. Omitted ones stay unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct SetRepository {
+    /// A directory that every host has mounted, or `s3://HOST/BUCKET[/PREFIX]`.
+    pub location: Option<String>,
+    /// The content of a file with the S3 access key.
+    pub credentials: Option<SecretText>,
+    /// Certificates of a private CA for the S3 server, in PEM format.
+    pub ca_certificates: Option<String>,
+    /// The recovery key.
+    pub key: Option<SecretText>,
+    /// This cluster only restores from it.
+    pub read_only: Option<bool>,
+    /// The time for which S3 Object Lock protects each backup, in milliseconds; 0: none.
+    pub lock_ms: Option<u64>,
+    /// The time after which unresponsive storage counts as failed, in milliseconds.
+    pub timeout_ms: Option<u64>,
+}
+
+/// Remove a repository from the cluster. Its backups stay.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct RemoveRepository {
+    /// Do it although nobody has confirmed a copy of its recovery key.
+    pub force: bool,
+}
+
+/// Show that a copy of a repository's recovery key exists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConfirmRepositoryKey {
+    /// The key.
+    pub key: SecretText,
+}
+
+/// Look for damage in a repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct VerifyRepository {
+    /// The share of the data to read, 0 to 100.
+    pub percent: u8,
+}
+
+/// A repository, without its secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RepositoryView {
+    /// Its name.
+    pub name: String,
+    /// Its location, in restic's syntax.
+    pub location: String,
+    /// This cluster only restores from it.
+    pub read_only: bool,
+    /// Somebody has shown a copy of its recovery key.
+    pub key_confirmed: bool,
+    /// The time for which S3 Object Lock protects each backup, in milliseconds.
+    pub lock_ms: Option<u64>,
+    /// The time until which its objects are known to be locked.
+    pub locked_until: Option<u64>,
+    /// The earlier time as of which it is read.
+    pub as_of: Option<u64>,
+    /// The time after which unresponsive storage counts as failed, in milliseconds.
+    pub timeout_ms: u64,
+    /// The data that its backups needed at the last prune, in bytes.
+    pub used_bytes: Option<u64>,
+    /// The time at which it was added.
+    pub added: u64,
+}
+
+/// A repository that every host has tried to open.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RepositoryCheckView {
+    /// The repository.
+    pub repository: RepositoryView,
+    /// The hosts.
+    pub hosts: Vec<RepositoryHostCheck>,
+    /// The recovery key, if the request has created the repository.
+    pub recovery_key: Option<SecretText>,
+}
+
+/// One host's attempt to open a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RepositoryHostCheck {
+    /// The host.
+    pub node: String,
+    /// The reason why it failed.
+    pub error: Option<String>,
+}
+
+/// All that is needed to restore from a repository, besides access to its storage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RecoverySheetView {
+    /// The repository's name.
+    pub repository: String,
+    /// Its location, in restic's syntax.
+    pub location: String,
+    /// Its recovery key, which is also restic's password.
+    pub key: SecretText,
+}

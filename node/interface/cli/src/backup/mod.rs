@@ -1,0 +1,227 @@
+//! `pollux backup`: copies of whole VMs in a repository.
+
+mod choice;
+pub(crate) mod get;
+mod job;
+mod restore;
+pub(crate) mod tasks;
+pub(crate) mod times;
+
+use clap::{Args, Subcommand};
+use pollux_api::{BackupDetailView, BackupTaskKind, BackupView, CreateBackup, ProveBackup};
+
+use self::{
+    choice::BackupChoice,
+    tasks::{NoWait, follow},
+    times::duration_ms,
+};
+use super::{
+    CliContext,
+    confirm::confirm,
+    exit::CliError,
+    output::{age, bytes, format_time, list, now_ms, show, table},
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux backup create web --to vault
+  pollux backup job create nightly --vms all --at 02:00 --keep 7d,4w --prove
+  pollux backup list web
+  pollux backup restore web --at 2026-12-20 --as web2 --new-identity --start
+  pollux backup get web /etc/fstab --to .
+
+A backup has a VM's definition, all of its disks from one moment, its firmware variables and its TPM, but no memory and no ISOs. See `pollux repo` for the place.";
+
+/// Backup commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupSubcommand {
+    /// Back up a VM, running or stopped. Only what has changed since its last backup is read.
+    Create {
+        /// Name of the VM.
+        #[arg(value_name = "VM")]
+        vm: String,
+        /// The repository; by default the only writable one.
+        #[arg(long, value_name = "REPOSITORY")]
+        to: Option<String>,
+        /// Read the unchanged blocks, too. The repository still stores only what is new.
+        #[arg(long)]
+        full: bool,
+        /// Test the restore afterwards, as `pollux backup prove` does.
+        #[arg(long)]
+        prove: bool,
+        #[command(flatten)]
+        proof: ProofArgs,
+        #[command(flatten)]
+        wait: NoWait,
+    },
+    /// List backups, oldest first.
+    List {
+        /// Only those of the VM that had this name.
+        #[arg(value_name = "VM")]
+        vm: Option<String>,
+        /// Only those in this repository.
+        #[arg(long, value_name = "REPOSITORY")]
+        from: Option<String>,
+    },
+    /// Show a backup's disks and its VM's definition.
+    Show(BackupChoice),
+    /// Create a VM from a backup.
+    #[command(after_help = restore::EXAMPLES)]
+    Restore(restore::RestoreArgs),
+    /// Copy files or a whole disk out of a backup.
+    #[command(after_help = get::EXAMPLES)]
+    Get(get::GetArgs),
+    /// Test a restore: boot the backup as a temporary VM with disconnected NICs, and ask its guest agent.
+    Prove {
+        #[command(flatten)]
+        choice: BackupChoice,
+        #[command(flatten)]
+        proof: ProofArgs,
+        #[command(flatten)]
+        wait: NoWait,
+    },
+    /// Delete a backup.
+    Delete {
+        #[command(flatten)]
+        choice: BackupChoice,
+        /// Skip the confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// List the pending backup tasks, and the latest results.
+    Tasks,
+    /// Cancel a backup task.
+    Cancel {
+        /// Number of the task.
+        task: u64,
+    },
+    /// Jobs: backups on a schedule, with retention.
+    #[command(subcommand, arg_required_else_help = true, after_help = job::EXAMPLES)]
+    Job(job::JobSubcommand),
+}
+
+/// The conditions of a restore test.
+#[derive(Debug, Args)]
+pub(crate) struct ProofArgs {
+    /// A shell command that must succeed in the restored guest, such as `pg_isready`. It is repeated until it does.
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+    /// The time that the restored guest has to pass; by default 10m.
+    #[arg(long, value_name = "TIME", value_parser = duration_ms)]
+    prove_timeout: Option<u64>,
+}
+
+impl From<ProofArgs> for ProveBackup {
+    fn from(ProofArgs { check, prove_timeout }: ProofArgs) -> Self {
+        Self { check, timeout_ms: prove_timeout }
+    }
+}
+
+pub(crate) async fn run(context: &CliContext, verb: BackupSubcommand) -> Result<(), CliError> {
+    let (client, format) = (&context.client, context.format);
+    match verb {
+        BackupSubcommand::Create { vm, to, full, prove, proof, wait } => {
+            let prove = Some(ProveBackup::from(proof)).filter(|proof| prove || *proof != ProveBackup::default());
+            create(context, &CreateBackup { vm, repository: to, full, prove }, wait).await
+        }
+        BackupSubcommand::List { vm, from } => {
+            show(format, &choice::list(client, vm.as_deref(), from).await?, |all| backup_table(all))
+        }
+        BackupSubcommand::Show(choice) => {
+            let backup = choice.find(client).await?;
+            show(format, &client.backup(&backup.repository, &backup.id).await?, detail_text)
+        }
+        BackupSubcommand::Restore(verb) => Box::pin(restore::run(context, verb)).await,
+        BackupSubcommand::Get(verb) => Box::pin(get::run(context, verb)).await,
+        BackupSubcommand::Prove { choice, proof, wait } => {
+            let backup = choice.find(client).await?;
+            follow(context, client.prove_backup(&backup.repository, &backup.id, &proof.into()).await?, wait).await
+        }
+        BackupSubcommand::Delete { choice, yes } => {
+            let backup = choice.find_exactly(client).await?;
+            if !yes {
+                confirm(
+                    &format!("The {} will be deleted permanently.", describe(&backup)),
+                    "VM",
+                    &backup.vm,
+                    "if you are sure",
+                )?;
+            }
+            show(format, &client.delete_backup(&backup.repository, &backup.id).await?, |it| {
+                format!("the {} is deleted\n", describe(it))
+            })
+        }
+        BackupSubcommand::Tasks => show(format, &client.backup_tasks().await?, |all| tasks::task_table(all)),
+        BackupSubcommand::Cancel { task } => {
+            show(format, &client.cancel_backup_task(&task.to_string()).await?, |task| {
+                format!("{} is cancelled\n", task.what)
+            })
+        }
+        BackupSubcommand::Job(verb) => job::run(context, verb).await,
+    }
+}
+
+async fn create(context: &CliContext, request: &CreateBackup, wait: NoWait) -> Result<(), CliError> {
+    let task = context.or_suggest_vm(&request.vm, context.client.create_backup(request).await).await?;
+    if request.prove.is_none() || wait.no_wait {
+        return follow(context, task, wait).await;
+    }
+    let made = tasks::wait_for(context, task).await?;
+    crate::output::note(tasks::result_text(&made).trim_end());
+    let all = context.client.backup_tasks().await?;
+    let test = all.into_iter().find(|it| it.kind == BackupTaskKind::Prove && it.backup == made.backup);
+    let missing = || CliError::cannot("find the restore test", "run `pollux backup prove`");
+    follow(context, test.ok_or_else(missing)?, wait).await
+}
+
+/// The digits of a backup's ID that tables show.
+fn short(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
+}
+
+/// `backup 3fa1c2d4 of VM web from 2026-12-20T02:00:00Z`.
+fn describe(backup: &BackupView) -> String {
+    format!("backup {} of VM {} from {}", short(&backup.id), printable(&backup.vm), format_time(backup.time))
+}
+
+/// Text from a repository, which another program may have written.
+fn printable(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
+}
+
+fn notes(backup: &BackupView) -> String {
+    let notes = [(backup.quiesced, "quiesced"), (backup.proven, "proven")];
+    notes.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect::<Vec<_>>().join(", ")
+}
+
+fn backup_table(all: &[BackupView]) -> String {
+    let now = now_ms();
+    let row = |it: &BackupView| {
+        let (id, job) = (short(&it.id).to_owned(), printable(it.job.as_deref().unwrap_or("-")));
+        [
+            id,
+            printable(&it.vm),
+            format_time(it.time),
+            age(now, it.time),
+            it.repository.clone(),
+            job,
+            bytes(it.disk_bytes),
+            bytes(it.added_bytes),
+            notes(it),
+        ]
+    };
+    table(["ID", "VM", "TIME", "AGE", "REPOSITORY", "JOB", "SIZE", "ADDED", "NOTES"], &[6, 7], all.iter().map(row))
+}
+
+fn detail_text(BackupDetailView { backup, definition, disks }: &BackupDetailView) -> String {
+    let about = [
+        ("id", backup.id.clone()),
+        ("vm", printable(&backup.vm)),
+        ("time", format_time(backup.time)),
+        ("repository", backup.repository.clone()),
+        ("job", printable(backup.job.as_deref().unwrap_or_default())),
+        ("notes", notes(backup)),
+    ];
+    let rows =
+        disks.iter().map(|it| [it.name.clone(), bytes(it.size_bytes), bytes(it.data_bytes), bytes(it.lost_bytes)]);
+    format!("{}\n{}\n{}", list(about), table(["DISK", "SIZE", "DATA", "LOST"], &[1, 2, 3], rows), printable(definition))
+}

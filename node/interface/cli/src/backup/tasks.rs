@@ -1,0 +1,126 @@
+//! Follows backup tasks, and shows them.
+
+use std::time::Duration;
+
+use clap::Args;
+use pollux_api::{ApiError, BackupTaskKind, BackupTaskState, BackupTaskView, ErrorCode};
+use pollux_http::client::{ApiClient, ETagged};
+
+use super::short;
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{age, bytes, format_ms, now_ms, show, table},
+    polling::unless_interrupted,
+    volume::progress::{Polled, VolumeJobProgressView, wait_for_job},
+};
+
+/// The choice not to wait for a task.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct NoWait {
+    /// Return once the task is queued; see `pollux backup tasks`.
+    #[arg(long)]
+    pub(super) no_wait: bool,
+}
+
+/// Waits for a task unless the user does not want to, and prints the result.
+pub(crate) async fn follow(context: &CliContext, task: BackupTaskView, wait: NoWait) -> Result<(), CliError> {
+    if wait.no_wait {
+        return show(context.format, &task, |task| format!("{} is queued as task {}\n", task.what, task.id));
+    }
+    show(context.format, &wait_for(context, task).await?, result_text)
+}
+
+/// Returns the task once it has succeeded.
+pub(super) async fn wait_for(context: &CliContext, task: BackupTaskView) -> Result<BackupTaskView, CliError> {
+    let message = format!("{} continues; to end it: `pollux backup cancel {}`", task.what, task.id);
+    let interrupted = || CliError::new(CliExit::Interrupted, message);
+    let ended = unless_interrupted(wait_for_job(&context.client, task), interrupted).await?;
+    let exit = if ended.state == BackupTaskState::Cancelled { CliExit::Cancelled } else { CliExit::Failed };
+    ended.error.clone().map_or(Ok(ended), |error| Err(CliError { exit, ..error.into() }))
+}
+
+pub(super) fn result_text(task: &BackupTaskView) -> String {
+    let took = format_ms(task.ended.unwrap_or_default().saturating_sub(task.queued));
+    let details =
+        Some(result_details(task)).filter(|it| !it.is_empty()).map(|it| format!(": {it}")).unwrap_or_default();
+    format!("{} has succeeded in {took}{details}\n", task.what)
+}
+
+fn result_details(task: &BackupTaskView) -> String {
+    match (&task.report, task.deleted_bytes, task.kind) {
+        (Some(report), ..) => {
+            let (id, read, added) = (
+                short(task.backup.as_deref().unwrap_or_default()),
+                bytes(report.read_bytes),
+                bytes(report.added_bytes),
+            );
+            format!(
+                "backup {id}, {read} read, {added} added{}",
+                if report.quiesced { ", file systems frozen" } else { "" }
+            )
+        }
+        (None, Some(deleted), _) => format!("{} deleted", bytes(deleted)),
+        (None, None, BackupTaskKind::Verify) => "no damage found".to_owned(),
+        (None, None, _) => String::new(),
+    }
+}
+
+pub(super) fn task_table(all: &[BackupTaskView]) -> String {
+    let now = now_ms();
+    let row = |it: &BackupTaskView| {
+        let word = |value: serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+        let details = match (&it.error, it.state) {
+            (Some(error), _) => {
+                error.message.strip_prefix(&format!("{} has failed: ", it.what)).unwrap_or_default().to_owned()
+            }
+            (None, BackupTaskState::Succeeded) => result_details(it),
+            (None, _) => it.waits_for.clone().unwrap_or_default(),
+        };
+        let [vm, job, node] = [&it.vm, &it.job, &it.node].map(|name| name.clone().unwrap_or_else(|| "-".into()));
+        let (kind, state) = (word(serde_json::json!(it.kind)), word(serde_json::json!(it.state)));
+        [
+            it.id.to_string(),
+            kind,
+            vm,
+            it.repository.clone(),
+            job,
+            state,
+            node,
+            age(now, it.ended.unwrap_or(it.queued)),
+            details,
+        ]
+    };
+    table(["TASK", "KIND", "VM", "REPOSITORY", "JOB", "STATE", "HOST", "AGE", "DETAILS"], &[0], all.iter().map(row))
+}
+
+impl VolumeJobProgressView for BackupTaskView {
+    fn is_finished(&self) -> bool {
+        self.ended.is_some()
+    }
+
+    fn phase(&self) -> &str {
+        self.progress.as_ref().map(|it| it.phase.as_str()).or(self.waits_for.as_deref()).unwrap_or("queued")
+    }
+
+    fn progress(&self) -> (u64, u64) {
+        self.progress.as_ref().map_or((0, 0), |it| (it.done_bytes, it.total_bytes))
+    }
+
+    fn status_line(&self) -> String {
+        match self.progress() {
+            (_, 0) => format!("{}: {}", self.what, self.phase()),
+            (done, total) => format!("{}: {}, {} of {}", self.what, self.phase(), bytes(done.min(total)), bytes(total)),
+        }
+    }
+
+    async fn poll_status(&self, client: &ApiClient, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
+        client.backup_task_after(&self.id.to_string(), seen, wait).await
+    }
+
+    fn lost_error(&self, error: ApiError) -> CliError {
+        let cause = ApiError { code: ErrorCode::OutcomeUnknown, ..error };
+        CliError::wrap(CliExit::Unknown, format!("the result of {} is unknown", self.what), cause)
+            .todo("see `pollux backup tasks`")
+    }
+}

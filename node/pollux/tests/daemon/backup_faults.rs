@@ -1,0 +1,96 @@
+//! Repositories that are missing, hang or are damaged, and wrong settings.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use crate::harness::{TestCluster, wait_until};
+
+fn largest_pack(vault: &Path) -> PathBuf {
+    let packs = fs::read_dir(vault.join("data")).unwrap().flat_map(|it| fs::read_dir(it.unwrap().path()).unwrap());
+    packs.map(|it| it.unwrap().path()).max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
+}
+
+#[test]
+fn wrong_settings_are_refused() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "");
+    cluster.run("backup create web").failed(3, &["no writable backup repository", "pollux repo add"]);
+    cluster.run("repo add vault backups").failed(2, &["absolute path"]);
+    cluster.run("repo add vault /no/such/mount").failed(5, &["/no/such/mount does not exist"]);
+    cluster.run("repo add vault s3:http://127.0.0.1:9/bucket").failed(2, &["--credentials"]);
+    cluster.run("repo add vault /tmp --lock 30d").failed(2, &["only to S3"]);
+    assert!(cluster.names("repo list").is_empty());
+
+    let vault = tempfile::tempdir().unwrap();
+    cluster.run(&format!("repo add vault {}", vault.path().display())).success();
+    assert_eq!(cluster.problem_codes(), ["recovery_key_unconfirmed"]);
+    cluster.run("repo remove vault").failed(4, &["only copy of the recovery key"]);
+    for (flags, code, words) in [
+        ("--vms all --at 25:00", 2, "not a time of day"),
+        ("--vms all --every 1s", 2, "10 seconds to a year"),
+        ("--vms all --at 02:00 --zone Europe/Nowhere", 2, "not a time zone"),
+        ("--vms all --at 02:00 --keep 0", 2, "not a retention rule"),
+        ("--vms wbe --at 02:00", 3, "did you mean web"),
+        ("--vms all", 2, "--at or --every"),
+    ] {
+        cluster.run(&format!("backup job create nightly {flags}")).failed(code, &[words]);
+    }
+    assert!(cluster.names("backup job list").is_empty());
+}
+
+#[test]
+fn hanging_repository_fails_the_backup_and_stalls_a_restore_until_it_is_back() {
+    let cluster = TestCluster::with_pool();
+    let content = cluster.vm_with_disk("web", "");
+    let (vault, _) = cluster.add_vault("--timeout 2s");
+    // This one stores the same data, so the definition of the next is in a pack of its own.
+    cluster.vm_with_disk("old", "");
+    cluster.run("backup create old").success();
+    cluster.run("backup create web").success();
+    // Opening a FIFO blocks, as any file does on a dead NFS server.
+    let hang = |file: &Path| {
+        fs::rename(file, cluster.dir().join("away")).unwrap();
+        assert!(Command::new("mkfifo").arg(file).status().unwrap().success());
+    };
+    let (pack, lock) = (largest_pack(&vault), vault.join("config"));
+
+    hang(&pack);
+    cluster.run("backup restore web --as copy").failed(7, &["stalled", "has not responded for 2s"]);
+    assert!(cluster.problem_codes().contains(&"restore_stalled".to_owned()));
+    cluster.run("snapshot create copy").failed(4, &[]);
+    fs::rename(cluster.dir().join("away"), &pack).unwrap();
+    cluster.wait_json("volume show copy", |volume| volume["restore"].is_null());
+    assert!(cluster.volume_content("copy") == content);
+
+    hang(&lock);
+    cluster.run("backup create web").failed(7, &["repository vault, on n1"]);
+    fs::rename(cluster.dir().join("away"), &lock).unwrap();
+    assert_eq!(cluster.json("backup list web").as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn damaged_pack_is_named_and_repaired_by_the_next_backup() {
+    let cluster = TestCluster::with_pool();
+    let content = cluster.vm_with_disk("web", "");
+    let (vault, _) = cluster.add_vault("");
+    let first = cluster.json("backup create web")["backup"].as_str().unwrap()[..8].to_owned();
+    let pack = largest_pack(&vault);
+    let mut bytes = fs::read(&pack).unwrap();
+    bytes[1 << 20] ^= 1;
+    fs::write(&pack, bytes).unwrap();
+
+    cluster.run("repo verify vault --read 100").failed(7, &[&format!("{first} of VM web")]);
+    assert_eq!(cluster.problem_codes(), ["repository_failed"]);
+    cluster.run("backup restore web --as copy").failed(4, &["has lost 512.0 KiB of disk web"]);
+    assert_eq!(cluster.names("volume list"), ["web"]);
+
+    cluster.run("backup create web").success();
+    cluster.run("repo verify vault --read 100").success();
+    cluster.run("repo prune vault").success();
+    cluster.run(&format!("backup restore web --id {first} --as copy")).success();
+    assert!(cluster.volume_content("copy") == content);
+    wait_until("no problem", || cluster.problem_codes(), Vec::is_empty);
+}

@@ -1,0 +1,91 @@
+//! Backup jobs: their schedule, their retention, and their failures.
+
+use std::{collections::BTreeSet, fs};
+
+use serde_json::Value;
+
+use crate::harness::{TestCluster, wait_until};
+
+#[test]
+fn job_runs_under_a_new_leader_with_the_key_from_another_host() {
+    let mut cluster = TestCluster::new(3);
+    cluster.add_pools("fast");
+    cluster.add_vault("");
+    cluster.run("volume create data --size 1M --pool n2:fast").success();
+    cluster.run("vm create db --volume data --no-start --node n2").success();
+    cluster.run("backup job create often --vms all --every 10s").success();
+    fs::remove_dir_all(cluster.state_dir("n2").join("repositories")).unwrap();
+    cluster.kill("n1");
+
+    let list = || cluster.run_on("n3", "backup list db -o json");
+    let backups =
+        wait_until("a backup", list, |it| it.code == 0 && it.json::<Value>()[0]["job"] == "often").json::<Value>();
+    let periods: BTreeSet<_> =
+        backups.as_array().unwrap().iter().map(|it| it["time"].as_u64().unwrap() / 10_000).collect();
+    assert_eq!(periods.len(), backups.as_array().unwrap().len(), "{backups}");
+}
+
+#[test]
+fn failure_is_reported_and_only_a_success_expires_backups() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "");
+    let (vault, _) = cluster.add_vault("");
+    let by_hand = cluster.json("backup create web")["backup"].clone();
+    cluster.run("backup job create nightly --vms all --every 300d --keep 2").success();
+    let run = || {
+        cluster.run("backup job run nightly").success();
+        cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0)[0].clone()
+    };
+    let ids = || -> Vec<Value> {
+        cluster.json("backup list web").as_array().unwrap().iter().map(|it| it["id"].clone()).collect()
+    };
+    run();
+    run();
+    let before = ids();
+
+    // An unmounted share.
+    fs::rename(&vault, cluster.dir().join("away")).unwrap();
+    fs::create_dir(&vault).unwrap();
+    assert_eq!(run()["failed"][0], "web");
+    let status = cluster.run("cluster status").out;
+    assert!(status.contains("backup job nightly has failed for VM web") && status.contains("is mounted"), "{status}");
+    assert!(cluster.run("metrics").out.contains("pollux_backup_job_failed_tasks{backup_job=\"nightly\"} 1"));
+    assert_eq!(fs::read_dir(&vault).unwrap().count(), 0);
+    fs::rename(cluster.dir().join("away"), &vault).unwrap();
+    assert_eq!((ids(), before.len()), (before.clone(), 3));
+
+    run();
+    assert_eq!((&ids()[..2], ids().len()), (&[by_hand, before[2].clone()][..], 3));
+    assert!(cluster.problem_codes().is_empty());
+}
+
+#[test]
+fn backup_of_a_vm_on_a_dead_host_is_overdue() {
+    let mut cluster = TestCluster::new(3);
+    cluster.add_vault("");
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n3 --no-start").success();
+    cluster.run("backup job create nightly --vms web --every 300d --overdue-after 1s").success();
+    cluster.stop("n3");
+    cluster.run("backup job run nightly").success();
+    let status = || cluster.run("cluster status").out.split_whitespace().collect::<Vec<_>>().join(" ");
+    wait_until("the problem", status, |text| text.contains("for VM web: the VM's host is down"));
+
+    cluster.start("n3");
+    cluster.wait_json("backup job list", |jobs| jobs[0]["last_success"].is_u64());
+    assert!(!cluster.problem_codes().contains(&"backup_overdue".to_owned()));
+}
+
+#[test]
+fn vm_that_is_restored_in_place_stays_in_its_job_and_the_original_can_return() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "--nic br0");
+    cluster.add_vault("");
+    cluster.run("backup job create nightly --vms web --every 300d").success();
+    cluster.run("backup create web").success();
+    cluster.run("vm delete web --volumes --yes").success();
+    cluster.run("backup restore web").success();
+    assert_eq!(cluster.json("backup job list")[0]["vms"]["names"], serde_json::json!(["web"]));
+
+    let original = cluster.json("vm undelete web --as old");
+    assert_ne!(original["nics"][0]["mac"], cluster.json("vm show web")["nics"][0]["mac"]);
+}

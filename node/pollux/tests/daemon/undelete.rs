@@ -1,0 +1,45 @@
+//! Undeleting VMs and volumes.
+
+use crate::harness::{TestCluster, wait_until};
+
+#[test]
+fn deleted_vm_returns_with_its_data_beside_its_successor() {
+    let mut cluster = TestCluster::with_pool();
+    let content = cluster.vm_with_disk("web", "--firmware uefi");
+    cluster.run("vm delete web --volumes").failed(2, &["can be undeleted for a day"]);
+    cluster.run("vm delete web --volumes --yes").success();
+    cluster.stop("n1");
+    cluster.start("n1");
+    cluster.retry("volume create web --size 1M --pool n1:fast");
+    assert_eq!(cluster.names("vm undelete"), ["web"]);
+
+    cluster.run("vm undelete web").failed(4, &["--as"]);
+    assert_eq!(cluster.names("volume list"), ["web"]);
+    cluster.run("vm undelete web --as old").success();
+    assert_eq!(cluster.names("volume list"), ["old", "web", "web-firmware"]);
+    assert!(cluster.volume_content("old") == content);
+
+    let file = cluster.replica_file("old");
+    cluster.run("vm delete old --volumes --yes --now").success();
+    cluster.run("vm undelete old").failed(3, &["no deleted VM called old"]);
+    wait_until("the replica to go", || file.exists(), |exists| !exists);
+}
+
+#[test]
+fn purge_and_pool_removal_delete_the_files() {
+    let cluster = TestCluster::with_pool();
+    let [purged, last] = ["a", "bb"].map(|name| {
+        cluster.vm_with_disk(name, "");
+        let file = cluster.replica_file(name);
+        cluster.run(&format!("vm delete {name} --volumes --yes")).success();
+        file
+    });
+    cluster.run("volume purge a").success();
+    wait_until("the replica to go", || purged.exists(), |exists| !exists);
+    assert!(last.exists());
+    assert_eq!(cluster.names("vm undelete"), ["bb"]);
+
+    cluster.run("pool remove n1:fast").success();
+    wait_until("the replica to go", || last.exists(), |exists| !exists);
+    assert!(cluster.names("volume undelete").is_empty());
+}

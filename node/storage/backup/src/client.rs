@@ -1,0 +1,329 @@
+//! The daemon's side of a worker process.
+//!
+//! One task for each worker owns its socket and its process. It sends requests, hands out replies, and logs the
+//! worker's standard error. When the last handle is dropped, it closes the socket, and the worker cleans up and exits.
+
+use std::{
+    collections::HashMap,
+    io,
+    ops::Range,
+    os::fd::OwnedFd,
+    path::PathBuf,
+    process::Stdio,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use pollux_disk::ReadSegment;
+use pollux_state::UnixMs;
+use serde::de::DeserializeOwned;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{
+        UnixStream,
+        unix::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    process::{Child, ChildStderr, Command},
+    sync::{mpsc, oneshot},
+};
+use tokio_util::{
+    codec::{FramedRead, LinesCodec},
+    task::TaskTracker,
+};
+
+use crate::{
+    protocol::{
+        BackupContents, BackupFiles, BackupInfo, BackupList, BackupPlan, FATAL, FrameHeader, HEADER_BYTES, OpenWith,
+        RepositoryAccess, RepositoryKeys, Request, VerifyFindings, WorkerError, WorkerErrorKind,
+    },
+    worker::{EXIT_GRACE, WORKER_ARGUMENT},
+};
+
+/// Requests that wait for the socket. Their callers limit the data.
+const QUEUE_MAX: usize = 4;
+/// A longer reply is parsed outside the runtime, in bytes.
+const INLINE_JSON_BYTES_MAX: usize = 64 << 10;
+const LOG_LINE_BYTES_MAX: usize = 4096;
+/// The buffer of each direction of the socket, in bytes, as far as the host allows.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// The time for a worker that has closed its socket to be gone.
+const CRASH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The program for workers: this one.
+#[derive(Debug, Clone)]
+pub struct WorkerProgram {
+    /// Its path.
+    pub path: PathBuf,
+    /// The limit for the memory of each worker, in bytes.
+    pub memory_bytes: u64,
+}
+
+/// A worker with an open repository. Each method fails with a [`WorkerError`].
+#[derive(Debug, Clone)]
+pub struct BackupWorker {
+    calls: mpsc::Sender<Call>,
+    failure: Arc<OnceLock<WorkerError>>,
+}
+
+#[derive(Debug)]
+struct Call {
+    json: Vec<u8>,
+    data: Vec<ReadSegment>,
+    reply: ReplySender,
+}
+
+/// The receiver of a reply's JSON and data.
+type ReplySender = oneshot::Sender<(Bytes, Bytes)>;
+type PendingCalls = Mutex<HashMap<u64, ReplySender>>;
+
+impl WorkerProgram {
+    /// Starts a worker, and opens a repository with it.
+    ///
+    /// # Errors
+    /// See [`WorkerErrorKind`].
+    pub async fn open(
+        &self,
+        access: RepositoryAccess,
+        with: OpenWith,
+    ) -> Result<(BackupWorker, RepositoryKeys), WorkerError> {
+        let program = self.clone();
+        let started = async { tokio::task::spawn_blocking(move || program.spawn()).await? };
+        let (socket, child) = started.await.map_err(|error: io::Error| {
+            WorkerError::new(WorkerErrorKind::Crashed, format!("cannot start the backup process: {error}"))
+        })?;
+        let ((calls, queue), failure) = (mpsc::channel(QUEUE_MAX), Arc::default());
+        TaskTracker::new().spawn(supervise(socket, child, queue, Arc::clone(&failure)));
+        let worker = BackupWorker { calls, failure };
+        let keys = worker.call(&Request::Open(Box::new(access), with)).await?;
+        Ok((worker, keys))
+    }
+
+    fn spawn(&self) -> io::Result<(UnixStream, Child)> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        for end in [&ours, &theirs] {
+            rustix::net::sockopt::set_socket_send_buffer_size(end, SOCKET_BUFFER_BYTES)?;
+        }
+        let mut command = Command::new(&self.path);
+        command.arg0("pollux").arg(WORKER_ARGUMENT).arg(self.memory_bytes.to_string()).env("RUST_BACKTRACE", "0");
+        let child = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        ours.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, child))
+    }
+}
+
+impl BackupWorker {
+    /// Lists the backups of one VM, or of all.
+    pub async fn list(&self, vm: Option<&str>) -> Result<BackupList, WorkerError> {
+        self.call(&Request::List { vm: vm.map(Into::into) }).await
+    }
+
+    /// Begins a backup of disks with these names and sizes. Its base is `last`, or else the VM's newest backup.
+    pub async fn begin(
+        &self,
+        vm_identity: &str,
+        last: Option<u64>,
+        disks: Vec<(String, u64)>,
+    ) -> Result<BackupPlan, WorkerError> {
+        self.call(&Request::Begin { vm_identity: vm_identity.into(), last, disks }).await
+    }
+
+    /// Sets the content of whole chunks. Returns the length of those that differ from the base, in bytes.
+    pub async fn write(&self, disk: &str, range: Range<u64>, mut data: Vec<ReadSegment>) -> Result<u64, WorkerError> {
+        if ReadSegment::data_bytes(&data) == 0 {
+            data.clear();
+        }
+        Ok(self.exchange(&Request::Write { disk: disk.into(), range }, data).await?.0)
+    }
+
+    /// Completes the backup, which is listed from then on.
+    pub async fn commit(&self, info: BackupInfo, files: BackupFiles) -> Result<BackupInfo, WorkerError> {
+        self.call(&Request::Commit(info, files)).await
+    }
+
+    /// Deletes the backups of a job that its retention policy no longer needs, except for `spared`.
+    pub async fn expire(&self, job: &str, keep: &str, zone: &str, spared: Vec<u64>) -> Result<(), WorkerError> {
+        self.call(&Request::Expire { job: job.into(), keep: keep.into(), zone: zone.into(), spared }).await
+    }
+
+    /// Extends the object locks if they end too soon. Takes and returns their end.
+    pub async fn extend_lock(&self, until: Option<UnixMs>) -> Result<Option<UnixMs>, WorkerError> {
+        self.call(&Request::ExtendLock { until }).await
+    }
+
+    /// Deletes a backup.
+    pub async fn delete(&self, backup: u64) -> Result<(), WorkerError> {
+        self.call(&Request::Delete(backup)).await
+    }
+
+    /// Records that a backup has passed a restore test.
+    pub async fn mark_proven(&self, backup: u64) -> Result<(), WorkerError> {
+        self.call(&Request::MarkProven(backup)).await
+    }
+
+    /// Frees unneeded data. Returns the bytes in use, and those deleted.
+    pub async fn prune(&self) -> Result<(u64, u64), WorkerError> {
+        self.call(&Request::Prune).await
+    }
+
+    /// Checks that all backups are complete, and reads a share of the data.
+    pub async fn verify(&self, percent: u8) -> Result<VerifyFindings, WorkerError> {
+        self.call(&Request::Verify { percent }).await
+    }
+
+    /// Opens a backup for [`Self::read`]. A worker opens one at most.
+    pub async fn open_backup(&self, backup: u64) -> Result<BackupContents, WorkerError> {
+        self.call(&Request::OpenBackup(backup)).await
+    }
+
+    /// Reads any range of a disk. The result is shorter at its end.
+    pub async fn read(&self, disk: &str, range: Range<u64>) -> Result<Vec<ReadSegment>, WorkerError> {
+        let (pieces, mut data): (Vec<(u32, bool)>, _) =
+            self.exchange(&Request::Read { disk: disk.into(), range }, Vec::new()).await?;
+        let segment = |(bytes, is_data): (u32, bool)| match is_data {
+            true if data.len() < bytes as usize => {
+                Err(WorkerError::new(WorkerErrorKind::Crashed, "a reply is too short"))
+            }
+            true => Ok(ReadSegment::Data(data.split_to(bytes as usize))),
+            false => Ok(ReadSegment::Zeroes(bytes)),
+        };
+        pieces.into_iter().map(segment).collect()
+    }
+
+    async fn call<T: DeserializeOwned + Send + 'static>(&self, request: &Request) -> Result<T, WorkerError> {
+        Ok(self.exchange(request, Vec::new()).await?.0)
+    }
+
+    async fn exchange<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &Request,
+        data: Vec<ReadSegment>,
+    ) -> Result<(T, Bytes), WorkerError> {
+        let (json, (reply, replied)) = (serde_json::to_vec(request).map_err(broken)?, oneshot::channel());
+        // If it cannot be sent, there is no reply either.
+        let _ = self.calls.send(Call { json, data, reply }).await;
+        let failure = |_| self.failure.get().cloned().unwrap_or_else(|| broken("the daemon is stopping"));
+        let (json, data) = replied.await.map_err(failure)?;
+        let is_short = json.len() <= INLINE_JSON_BYTES_MAX;
+        let parse = move || serde_json::from_slice::<Result<T, WorkerError>>(&json).map_err(broken)?;
+        Ok((if is_short { parse()? } else { tokio::task::spawn_blocking(parse).await.map_err(broken)?? }, data))
+    }
+}
+
+fn broken(cause: impl std::fmt::Display) -> WorkerError {
+    WorkerError::new(WorkerErrorKind::Crashed, format!("cannot communicate with the backup process: {cause}"))
+}
+
+async fn supervise(
+    socket: UnixStream,
+    mut child: Child,
+    mut queue: mpsc::Receiver<Call>,
+    failure: Arc<OnceLock<WorkerError>>,
+) {
+    let (pending, last_line, stderr) = (PendingCalls::default(), Mutex::new(String::new()), child.stderr.take());
+    let logging = async {
+        log_lines(stderr, &last_line).await;
+        std::future::pending().await
+    };
+    let serving = async {
+        let (reader, writer) = socket.into_split();
+        let fatal = tokio::select! {
+            () = send_requests(writer, &mut queue, &pending) => None,
+            fatal = receive_replies(reader, &pending) => Some(fatal.ok()),
+        };
+        if let Some(fatal) = fatal {
+            let error = match fatal {
+                Some(error) => error,
+                None => crash_error(&mut child, &last_line).await,
+            };
+            failure.get_or_init(|| error);
+        }
+        drop(queue);
+        pending.lock().clear();
+        if tokio::time::timeout(2 * EXIT_GRACE, child.wait()).await.is_err() {
+            // It may be waiting for a dead file system, and is reaped whenever that lets go of it.
+            let _ = child.start_kill();
+        }
+    };
+    tokio::select! {
+        biased;
+        () = logging => {}
+        () = serving => {}
+    }
+}
+
+async fn crash_error(child: &mut Child, last_line: &Mutex<String>) -> WorkerError {
+    let status = tokio::time::timeout(CRASH_TIMEOUT, child.wait()).await.ok().and_then(Result::ok);
+    let status = status.map_or_else(|| "it closed its socket".to_owned(), |status| status.to_string());
+    // Lets its last words be read.
+    tokio::task::yield_now().await;
+    let cause = [status, last_line.lock().clone()].join("; ");
+    let todo = "if it ran out of memory, raise `pollux node run --backup-memory`";
+    WorkerError::new(
+        WorkerErrorKind::Crashed,
+        format!("the backup process has crashed ({}); {todo}", cause.trim_end_matches("; ")),
+    )
+}
+
+async fn log_lines(stderr: Option<ChildStderr>, last_line: &Mutex<String>) {
+    let Some(stderr) = stderr else { return };
+    let mut lines = FramedRead::new(stderr, LinesCodec::new_with_max_length(LOG_LINE_BYTES_MAX));
+    while let Some(Ok(line)) = lines.next().await {
+        tracing::warn!(line, "a backup process reports");
+        if !line.starts_with("note:") {
+            *last_line.lock() = line;
+        }
+    }
+}
+
+/// Returns when all handles are gone.
+async fn send_requests(mut socket: OwnedWriteHalf, queue: &mut mpsc::Receiver<Call>, pending: &PendingCalls) {
+    for id in FATAL + 1.. {
+        let Some(Call { json, data, reply }) = queue.recv().await else { return };
+        pending.lock().insert(id, reply);
+        if send(&mut socket, id, &json, &data).await.is_err() {
+            // The other direction tells why.
+            let _ = socket.shutdown().await;
+            return std::future::pending().await;
+        }
+    }
+}
+
+async fn send(socket: &mut OwnedWriteHalf, id: u64, json: &[u8], data: &[ReadSegment]) -> io::Result<()> {
+    let data_bytes = data.iter().map(|segment| segment.bytes() as usize).sum();
+    socket.write_all(&[&FrameHeader { id, json_bytes: json.len(), data_bytes }.encode()?, json].concat()).await?;
+    for segment in data {
+        match segment {
+            ReadSegment::Data(data) => socket.write_all(data).await?,
+            ReadSegment::Zeroes(bytes) => socket.write_all(&vec![0; *bytes as usize]).await?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the worker's fatal error.
+async fn receive_replies(mut socket: OwnedReadHalf, pending: &PendingCalls) -> io::Result<WorkerError> {
+    loop {
+        let mut header = [0; HEADER_BYTES];
+        socket.read_exact(&mut header).await?;
+        let FrameHeader { id, json_bytes, data_bytes } = FrameHeader::decode(header)?;
+        let (mut body, mut rest) =
+            (BytesMut::with_capacity(json_bytes + data_bytes), (&mut socket).take((json_bytes + data_bytes) as u64));
+        while rest.limit() > 0 {
+            if rest.read_buf(&mut body).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        let json = body.split_to(json_bytes).freeze();
+        if id == FATAL {
+            return serde_json::from_slice::<Result<(), WorkerError>>(&json)?
+                .err()
+                .ok_or(io::ErrorKind::InvalidData.into());
+        }
+        let reply = pending.lock().remove(&id);
+        // The caller may have stopped waiting.
+        reply.into_iter().for_each(|reply| drop(reply.send((json.clone(), std::mem::take(&mut body).freeze()))));
+    }
+}

@@ -1,0 +1,235 @@
+//! Executes the daemon's requests on one repository.
+
+use std::{ops::Range, sync::OnceLock, time::Duration};
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use parking_lot::RwLock;
+use pollux_mirror::VolumeChunkSet;
+use pollux_repository::{
+    Backup, BackupId, BackupMetadata, BackupWriter, DELETION_DELAY, DiskWriter, RecoveryKey, Repository,
+    RepositoryError, RetentionPolicy, S3Options, StoreError, StoreOptions, longest_file_wait,
+};
+use pollux_state::UnixMs;
+use pollux_wire::rpc_error_codes::error_chain;
+use serde::Serialize;
+
+use super::reading::{HARDWARE_FILE, OpenBackup};
+use crate::{
+    protocol::{
+        BackupFiles, BackupInfo, BackupList, BackupPlan, OpenWith, RepositoryAccess, RepositoryKeys, Request,
+        VerifyFindings, WorkerError, WorkerErrorKind,
+    },
+    schedule::time_zone,
+};
+
+/// Runs of needed chunks in a [`BackupPlan`], for each disk.
+const NEEDED_RUNS_MAX: usize = 65_536;
+
+#[derive(Default)]
+pub(super) struct Session {
+    timeout: OnceLock<Duration>,
+    repository: OnceLock<Repository>,
+    writer: RwLock<Option<BackupWriter>>,
+    backup: OnceLock<OpenBackup>,
+}
+
+pub(super) struct Reply {
+    pub(super) json: Vec<u8>,
+    pub(super) data: Vec<Bytes>,
+}
+
+fn reply(value: impl Serialize) -> Result<Reply, WorkerError> {
+    Ok(Reply { json: serde_json::to_vec(&Ok::<_, ()>(value)).map_err(invalid)?, data: Vec::new() })
+}
+
+impl Session {
+    pub(super) fn execute(&self, request: Request, data: &[u8]) -> Result<Reply, WorkerError> {
+        let repository = || self.repository.get().ok_or_else(|| invalid("no repository is open"));
+        match request {
+            Request::Open(access, with) => reply(self.open(*access, with)?),
+            Request::List { vm } => {
+                let catalog = repository()?.catalog()?;
+                let backups = catalog.backups.iter().filter(|it| vm.as_ref().is_none_or(|vm| *vm == it.metadata.vm));
+                reply(BackupList { backups: backups.map(info).collect(), damaged_files: catalog.damaged_files })
+            }
+            Request::Begin { vm_identity, last, disks } => {
+                reply(self.begin(repository()?, &vm_identity, last, &disks)?)
+            }
+            Request::Write { disk, range } => reply(self.write(&disk, &range, data)?),
+            Request::Commit(info, files) => reply(self.commit(info, &files)?),
+            Request::Expire { job, keep, zone, spared } => {
+                let (policy, zone) =
+                    (keep.parse::<RetentionPolicy>().map_err(invalid)?, time_zone(&zone).map_err(invalid)?);
+                let spared: Vec<_> = spared.into_iter().map(BackupId).collect();
+                let expired = policy.expired(&repository()?.catalog()?.backups, &job, &zone, &spared)?;
+                reply(if expired.is_empty() { Ok(()) } else { repository()?.delete_backups(&expired) }?)
+            }
+            Request::ExtendLock { until } => {
+                reply(repository()?.extend_object_lock(until.map(timestamp).transpose()?)?.map(unix_ms))
+            }
+            Request::Delete(id) => reply(repository()?.delete_backups(&[BackupId(id)])?),
+            Request::MarkProven(id) => reply(repository()?.mark_proven(BackupId(id))?),
+            Request::Prune => {
+                let report = repository()?.prune(DELETION_DELAY)?;
+                reply((report.used_bytes, report.deleted_bytes))
+            }
+            Request::Verify { percent } => {
+                let (report, catalog) = (repository()?.verify(percent)?, repository()?.catalog()?);
+                let damaged = catalog.backups.iter().filter(|it| report.damaged_backups.contains(&it.metadata.id));
+                reply(VerifyFindings {
+                    damaged_backups: damaged.map(info).collect(),
+                    damaged_files: report.damaged_files,
+                })
+            }
+            Request::OpenBackup(id) => {
+                let backup = repository()?.catalog()?.backups.into_iter().find(|it| it.metadata.id.0 == id);
+                let gone = || WorkerError::new(WorkerErrorKind::NoSuchBackup, format!("it has no backup {id:016x}"));
+                let backup = backup.ok_or_else(gone)?;
+                let (open, contents) = OpenBackup::new(repository()?.open_backup(&backup)?, info(&backup))?;
+                self.backup.set(open).map_err(|_| invalid("a backup is open already"))?;
+                reply(contents)
+            }
+            Request::Read { disk, range } => {
+                let (pieces, data) =
+                    self.backup.get().ok_or_else(|| invalid("no backup is open"))?.read(&disk, range)?;
+                Ok(Reply { data, ..reply(pieces)? })
+            }
+        }
+    }
+
+    /// The error if the repository's file system hangs. Requests to S3 have timeouts of their own.
+    pub(super) fn hang_error(&self) -> Option<WorkerError> {
+        let timeout = self.timeout.get().filter(|timeout| longest_file_wait() > **timeout)?;
+        let time = humantime::format_duration(*timeout);
+        let message = format!("its file system has not responded for {time}; check the server and the mount");
+        Some(WorkerError::new(WorkerErrorKind::Unavailable, message))
+    }
+
+    /// Gives up an unfinished backup.
+    pub(super) fn close(&self) {
+        let writer = self.writer.write().take();
+        if let Some(Err(error)) = writer.map(BackupWriter::abort) {
+            tracing::warn!(%error, "cannot keep the data of an unfinished backup for the next one");
+        }
+    }
+
+    fn open(&self, access: RepositoryAccess, with: OpenWith) -> Result<RepositoryKeys, WorkerError> {
+        let RepositoryAccess { location, credentials, ca_certificates, object_lock_ms, as_of, timeout_ms, cache } =
+            access;
+        let timeout = *self.timeout.get_or_init(|| Duration::from_millis(timeout_ms));
+        let (object_lock, as_of) = (object_lock_ms.map(Duration::from_millis), as_of.map(timestamp).transpose()?);
+        let s3 = credentials.map(|credentials| S3Options { credentials, ca_certificates, object_lock, as_of, timeout });
+        let cache = cache.filter(|cache| std::fs::create_dir_all(cache).is_ok());
+        let options = StoreOptions { location: location.parse().map_err(invalid)?, s3, cache };
+        let (repository, recovery) = match with {
+            OpenWith::NewKey => {
+                let key = RecoveryKey::generate();
+                (Repository::create(&options, &key)?, key)
+            }
+            OpenWith::RecoveryKey(typed) => recover(&options, RecoveryKey::from_input(&typed))?,
+            OpenWith::Keys(keys) => {
+                (Repository::open(&options, &keys.master)?, RecoveryKey::from_input(&keys.recovery))
+            }
+        };
+        let master = self.repository.get_or_init(|| repository).key().clone();
+        Ok(RepositoryKeys { recovery: recovery.expose().into(), master })
+    }
+
+    fn begin(
+        &self,
+        repository: &Repository,
+        vm_identity: &str,
+        last: Option<u64>,
+        disks: &[(String, u64)],
+    ) -> Result<BackupPlan, WorkerError> {
+        self.close();
+        // The catalog first, so that the index covers the base.
+        let own = repository.catalog()?.backups.into_iter().filter(|it| it.metadata.vm_uuid == vm_identity);
+        let base = own.max_by_key(|it| (Some(it.metadata.id.0) == last, it.metadata.time));
+        let mut writer = repository.begin_backup()?;
+        let mut needed = Vec::new();
+        for (name, size) in disks {
+            let ranges = writer.add_disk(name, *size, base.as_ref())?;
+            needed.push(VolumeChunkSet::from_iter(ranges).coarsen(NEEDED_RUNS_MAX));
+        }
+        *self.writer.write() = Some(writer);
+        Ok(BackupPlan { base: base.as_ref().map(info), needed })
+    }
+
+    fn write(&self, disk: &str, range: &Range<u64>, data: &[u8]) -> Result<u64, WorkerError> {
+        if !data.is_empty() && data.len() as u64 != range.end - range.start {
+            return Err(invalid("the data does not fill its range"));
+        }
+        let writer = self.writer.read();
+        let disk = writer.as_ref().ok_or_else(|| invalid("no backup has begun"))?.disk(disk)?;
+        let change = |disk: &DiskWriter<'_>| {
+            if data.is_empty() { disk.write_zeros(range.clone()) } else { disk.write(range.start, data) }
+        };
+        Ok(disk.count_changes(range.clone(), change)?)
+    }
+
+    fn commit(&self, new: BackupInfo, files: &BackupFiles) -> Result<BackupInfo, WorkerError> {
+        // Locked to the end, so that the process does not exit meanwhile.
+        let mut slot = self.writer.write();
+        let mut writer = slot.take().ok_or_else(|| invalid("no backup has begun"))?;
+        writer.add_file(HARDWARE_FILE, files.hardware.as_bytes())?;
+        let BackupInfo { id, vm, vm_identity: vm_uuid, job, time, quiesced, .. } = new;
+        let metadata = BackupMetadata { id: BackupId(id), vm, vm_uuid, job, time: timestamp(time)?, quiesced };
+        Ok(info(&writer.commit(metadata, files.definition.as_bytes())?))
+    }
+}
+
+/// Returns the repository with the exact key that opens it.
+fn recover(options: &StoreOptions, typed: RecoveryKey) -> Result<(Repository, RecoveryKey), RepositoryError> {
+    match typed.corrected().map(|key| Ok((Repository::recover(options, &key)?, key))) {
+        None | Some(Err(RepositoryError::WrongKey)) => Ok((Repository::recover(options, &typed)?, typed)),
+        Some(result) => result,
+    }
+}
+
+fn info(backup: &Backup) -> BackupInfo {
+    let BackupMetadata { id, vm, vm_uuid: vm_identity, job, time, quiesced } = backup.metadata.clone();
+    let Backup { proven, disk_bytes, added_bytes, .. } = *backup;
+    BackupInfo { id: id.0, vm, vm_identity, job, time: unix_ms(time), quiesced, proven, disk_bytes, added_bytes }
+}
+
+fn timestamp(time: UnixMs) -> Result<Timestamp, WorkerError> {
+    Timestamp::from_millisecond(time.try_into().map_err(invalid)?).map_err(invalid)
+}
+
+fn unix_ms(time: Timestamp) -> UnixMs {
+    time.as_millisecond().try_into().unwrap_or_default()
+}
+
+pub(super) fn invalid(cause: impl ToString) -> WorkerError {
+    WorkerError::new(WorkerErrorKind::Invalid, cause)
+}
+
+impl From<RepositoryError> for WorkerError {
+    fn from(error: RepositoryError) -> Self {
+        use {RepositoryError as Repo, StoreError as Store, WorkerErrorKind as Kind};
+        let kind = match &error {
+            Repo::WrongKey => Kind::WrongKey,
+            Repo::AlreadyExists => Kind::AlreadyExists,
+            Repo::Locked { .. } => Kind::Locked,
+            Repo::Store(Store::Full) => Kind::Full,
+            Repo::Store(Store::NotFound { .. } | Store::Damaged { .. })
+            | Repo::ConfigMissing
+            | Repo::MissingBlob(_)
+            | Repo::Incomplete { .. }
+            | Repo::Inconsistent(_) => Kind::Damaged,
+            Repo::Store(
+                Store::NoCredentials | Store::NotS3 | Store::InvalidCaFile | Store::NoObjectLock(_) | Store::ReadOnly,
+            )
+            | Repo::UnsupportedVersion(_)
+            | Repo::UnknownLayout(_)
+            | Repo::NoSuchDisk(_)
+            | Repo::InvalidDisk { .. }
+            | Repo::DefinitionTooLarge { .. }
+            | Repo::Encoding(_) => Kind::Invalid,
+            Repo::Store(_) | Repo::NoRepository | Repo::LockExpired => Kind::Unavailable,
+        };
+        Self::new(kind, error_chain(&error))
+    }
+}

@@ -1,0 +1,210 @@
+//! The content of a volume at one moment, for a backup, while the guest goes on writing (safety rules 31 and 32).
+//!
+//! A write to a chunk that the backup has not read waits at a [barrier](super::barrier) until a read of the old data is
+//! queued. That data goes to a local scratch file, so the guest never waits for the backup's destination.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use pollux_disk::ReadSegment;
+use pollux_mirror::{ChangeId, MirrorInput, VolumeChunkSet};
+use tokio::sync::watch;
+
+use super::{
+    Volume, VolumeHandle,
+    barrier::{BarrierError, BarrierHandle, BarrierPurpose, InstalledBarrier, QueuedIo},
+    handle::VolumeControlRequest,
+};
+
+/// Reads of old data that may be on their way to the scratch file. Each has 1 MiB at most.
+const SAVES_MAX: usize = 32;
+
+/// The parameters of a [`PointInTime`].
+#[derive(Debug, Clone)]
+pub struct PointInTimeRequest {
+    /// The name under which later changes are tracked. The target's other bitmaps are dropped, but for `base`.
+    pub id: ChangeId,
+    /// The earlier moment that the target has.
+    pub base: Option<ChangeId>,
+    /// All targets that exist. The bitmaps of others are dropped.
+    pub targets: BTreeSet<u64>,
+    /// Changes are widened to units of this many bytes.
+    pub unit_bytes: u64,
+    /// The chunks that will be read even if they have not changed.
+    pub also: VolumeChunkSet,
+}
+
+/// A place for the old data of one volume.
+#[derive(Debug)]
+pub struct ScratchFile {
+    /// `None` only while it is dropped.
+    file: Option<File>,
+    room: Arc<AtomicU64>,
+}
+
+impl ScratchFile {
+    /// `file` is empty, sparse and of the volume's size. `room` is the number of bytes that may still be written, to
+    /// this file and others.
+    #[must_use]
+    pub fn new(file: File, room: Arc<AtomicU64>) -> Self {
+        Self { file: Some(file), room }
+    }
+
+    fn file(&self) -> &File {
+        self.file.as_ref().expect("it is not dropped")
+    }
+}
+
+impl Drop for ScratchFile {
+    fn drop(&mut self) {
+        // Closing it frees its blocks, which can take seconds.
+        let file = self.file.take();
+        let _ = std::thread::Builder::new().name("close-scratch".into()).spawn(move || drop(file));
+    }
+}
+
+/// The changed part of a volume as it was. Dropping it frees the guest's writes.
+#[derive(Debug)]
+pub struct PointInTime {
+    barrier: BarrierHandle,
+    changed: VolumeChunkSet,
+    scratch: Arc<ScratchFile>,
+    saved: watch::Sender<VolumeChunkSet>,
+}
+
+/// The reason why the old content of a volume cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum PointInTimeError {
+    #[error(transparent)]
+    Barrier(#[from] BarrierError),
+    #[error("the data that the guest overwrites during the backup does not fit into the host's pools")]
+    ScratchFull,
+    #[error("cannot save the data that the guest overwrites during the backup")]
+    Scratch(#[from] io::Error),
+}
+
+impl VolumeHandle {
+    /// Fixes the volume's present content. Every node must have level 7. `None`: the volume is no longer in use, is being
+    /// handed over, or is being restored.
+    pub async fn point_in_time(&self, request: PointInTimeRequest, scratch: ScratchFile) -> Option<PointInTime> {
+        let request = Box::new(request);
+        let (changed, barrier) = self.call(|reply| VolumeControlRequest::PointInTime { request, reply }).await??;
+        let (barrier, saved) = (BarrierHandle::new(self.clone(), barrier), watch::Sender::default());
+        Some(PointInTime { barrier, changed, scratch: Arc::new(scratch), saved })
+    }
+}
+
+impl PointInTime {
+    /// The chunks that may have changed since the base: all of them if that is not tracked.
+    #[must_use]
+    pub fn changed(&self) -> &VolumeChunkSet {
+        &self.changed
+    }
+
+    /// Saves old data for the guest's writes. It has to run for as long as anything is read, and returns only an error.
+    pub async fn preserve(&self) -> PointInTimeError {
+        let (mut blocked, mut saves) = (self.barrier.blocked(), FuturesUnordered::new());
+        loop {
+            let next = blocked.borrow_and_update().first().map(|request| request.first_closed.clone());
+            if let Some(range) = next.filter(|_| saves.len() < SAVES_MAX) {
+                match self.barrier.queue_read(range.clone()).await {
+                    Ok(read) => saves.push(self.save(range.start, read)),
+                    Err(error) => return error.into(),
+                }
+                continue;
+            }
+            tokio::select! {
+                Some(saved) = saves.next() => if let Err(error) = saved { return error },
+                changed = blocked.changed() => if changed.is_err() { return self.barrier.end_reason().await.into() },
+            }
+        }
+    }
+
+    async fn save(&self, mut offset: u64, read: QueuedIo) -> Result<(), PointInTimeError> {
+        // Only these chunks have their old content, but the rest was read before and is never used again.
+        let chunks = read.was_closed.clone();
+        let segments = read.finish().await?;
+        let bytes = ReadSegment::data_bytes(&segments);
+        let take = |room: u64| room.checked_sub(bytes);
+        if self.scratch.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+            return Err(PointInTimeError::ScratchFull);
+        }
+        if bytes > 0 {
+            let scratch = self.scratch.clone();
+            blocking(move || {
+                for segment in segments {
+                    if let ReadSegment::Data(data) = &segment {
+                        scratch.file().write_all_at(data, offset)?;
+                    }
+                    offset += u64::from(segment.bytes());
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        self.saved.send_modify(|saved| saved.union(&chunks));
+        Ok(())
+    }
+
+    /// Reads chunks that have changed, or were requested in addition. Each can be read once.
+    ///
+    /// # Errors
+    /// See [`PointInTimeError`]. The content is then lost.
+    pub async fn read(&self, range: Range<u64>) -> Result<Vec<ReadSegment>, PointInTimeError> {
+        let read = self.barrier.queue_read(range.clone()).await?;
+        let overwritten = VolumeChunkSet::covering(&range).without(&read.was_closed);
+        let segments = read.finish().await?;
+        if overwritten.is_empty() {
+            return Ok(segments);
+        }
+        // The sender is part of `self`.
+        let _ = self.saved.subscribe().wait_for(|saved| overwritten.without(saved).is_empty()).await;
+        let scratch = self.scratch.clone();
+        let content = blocking(move || {
+            let mut content = ReadSegment::concat(&segments);
+            let index = |at: u64| usize::try_from(at.min(range.end) - range.start).map_err(io::Error::other);
+            for run in overwritten.runs(range.end - range.start) {
+                scratch.file().read_exact_at(&mut content[index(run.start)?..index(run.end)?], run.start)?;
+            }
+            Ok(content)
+        });
+        Ok(vec![ReadSegment::Data(content.await?.into())])
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+impl Volume {
+    pub(super) fn begin_point_in_time(
+        &mut self,
+        PointInTimeRequest { id, base, targets, unit_bytes, mut also }: PointInTimeRequest,
+    ) -> Option<(VolumeChunkSet, InstalledBarrier)> {
+        if self.is_closed_to_new_work() || self.is_restoring() {
+            return None;
+        }
+        let is_kept = |it: &ChangeId| Some(*it) == base || (it.target != id.target && targets.contains(&it.target));
+        let kept = self.mirror.changes().iter().map(|(it, _)| it).filter(is_kept).collect();
+        self.apply(MirrorInput::RetainChanges(kept));
+        self.apply(MirrorInput::TrackChanges(id));
+        let changed = base.and_then(|base| self.mirror.changes().since(base)).map(|it| it.aligned(unit_bytes));
+        let mut changed = changed.unwrap_or_else(|| VolumeChunkSet::covering(&(0..self.size)));
+        changed.clip(self.size);
+        // Only a tick notices a replica that does not answer.
+        self.tick_soon();
+        also.union(&changed);
+        Some((changed, self.install_barrier(BarrierPurpose::Backup, also)))
+    }
+}
