@@ -19,7 +19,7 @@ use crate::{
         guest_definitions::{LabVmDefinition, guests, node},
         lab_setup::{RunningLabTestbed, TestbedConfig},
     },
-    observe::guest_monitor::GuestProbeSet,
+    observe::{backup_audit::BackupAudit, guest_monitor::GuestProbeSet},
     output::{evidence, run_summary_counts::ChaosStats},
     round,
     scenario::schedule::{FaultSchedule, NextFaultRound, ScenarioPlayback},
@@ -147,6 +147,8 @@ impl LabChaosRun<'_> {
         let ChaosRunRecord { nodes, vms, .. } = &self.log.record;
         self.log.progress(&format!("a new lab: {} nodes, {} VMs", nodes.len(), vms.len()));
         let (mut testbed, mut inventory) = self.set_up()?;
+        let config = &self.plan.config;
+        let mut backups = config.backups.then(|| BackupAudit::start(&testbed, config)).transpose()?;
         self.stats.labs += 1;
         while !self.is_over() {
             let round = match self.schedule.next(&inventory) {
@@ -181,6 +183,7 @@ impl LabChaosRun<'_> {
             // Only an interrupted round leaves it neither healthy nor damaged.
             let Some(after) = played.after else { break };
             inventory = after;
+            backups.iter_mut().for_each(|backups| backups.mark(&testbed));
             let newest = testbed.nodes.hosts().last().map(|host| host.name().to_owned());
             let known = &mut self.log.record.nodes;
             known.extend(newest.filter(|name| !known.contains(name)));
@@ -189,7 +192,7 @@ impl LabChaosRun<'_> {
                 break;
             }
         }
-        self.finish_lab(testbed);
+        self.finish_lab(testbed, backups);
         Ok(())
     }
 
@@ -200,15 +203,21 @@ impl LabChaosRun<'_> {
         Ok((testbed, inventory.ok_or_else(|| anyhow!("the run was interrupted"))?))
     }
 
-    /// Reads back everything acknowledged, and checks that the lab leaves nothing behind.
-    fn finish_lab(&mut self, mut testbed: RunningLabTestbed) {
+    /// Reads back everything acknowledged and backed up, and checks that the lab leaves nothing behind.
+    fn finish_lab(&mut self, mut testbed: RunningLabTestbed, backups: Option<BackupAudit>) {
         if !self.interrupt.is_set() {
             let monitors = std::mem::take(&mut testbed.monitors);
             let lost = testbed.guests.iter().zip(monitors).filter_map(|(guest, monitor)| {
                 let lost = monitor.finish();
                 (lost > 0).then(|| format!("{}: {lost} acknowledged requests could not be read back", guest.name))
             });
-            let lost: Vec<String> = lost.collect();
+            let mut lost: Vec<String> = lost.collect();
+            if let Some((count, wrong)) = backups.map(|backups| backups.finish(&testbed)) {
+                self.log
+                    .progress(&format!("{count} backups were restored and checked, {} of them are wrong", wrong.len()));
+                self.log.record.open.extend((count == 0).then(|| "no backup was made".to_owned()));
+                lost.extend(wrong);
+            }
             if !lost.is_empty() {
                 let violations = self.add_violations(lost);
                 return self.preserve_lab("end", &violations, testbed.journal.len(), testbed);

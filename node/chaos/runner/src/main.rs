@@ -63,6 +63,9 @@ struct ChaosSoakCliArgs {
     /// Varies the guests by the seed: no agent, two vCPUs, more disks, UEFI, a TPM, a screen, a viewer.
     #[arg(long)]
     varied: bool,
+    /// Backs up all VMs every minute, and in the end restores and checks every backup.
+    #[arg(long)]
+    backups: bool,
     /// Stops at the first rule violation.
     #[arg(long)]
     stop: bool,
@@ -121,6 +124,7 @@ fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
             hardware,
             snapshots: true,
             self_healing: false,
+            backups: cli.backups,
         },
         time: Some(cli.time),
         seed: cli.seed,

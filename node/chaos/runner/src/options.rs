@@ -130,6 +130,7 @@ impl ChaosRunOptions {
             guest,
             nodes: if self_healing { SITE_NODES } else { NODES },
             self_healing,
+            backups: false,
             pools_dir: POOLS_DIR.into(),
             busy: false,
             vms: crate::lab::guest_definitions::PROTECTED_GUESTS,

@@ -73,7 +73,14 @@ pub fn timeout(args: &[String]) -> Duration {
 /// True if the command waits for an operation of unbounded duration.
 fn follows_operation(args: &[String]) -> bool {
     let verb: Vec<&str> = args.iter().take(2).map(String::as_str).collect();
-    matches!(verb[..], ["vm", "migrate" | "failover"] | ["volume", "move" | "verify"] | ["node", "drain"])
+    matches!(
+        verb[..],
+        ["vm", "migrate" | "failover"]
+            | ["volume", "move" | "verify"]
+            | ["node", "drain"]
+            | ["backup", "restore"]
+            | ["repo", "verify"]
+    )
 }
 
 /// The command's outcome and error message. The exit codes are those of docs/cli.md.

@@ -60,6 +60,8 @@ pub struct TestbedConfig {
     pub snapshots: bool,
     /// It has racks and two links, and rebuilds lost replicas within seconds.
     pub self_healing: bool,
+    /// Its guests are backed up every minute, and each backup is restored and checked in the end.
+    pub backups: bool,
     /// The hardware of each guest. Empty: all are plain.
     pub hardware: Vec<Hardware>,
 }
@@ -209,7 +211,7 @@ impl RunningLabTestbed {
         Ok(monitor)
     }
 
-    pub(super) fn run_checked(&self, via: usize, args: &[String]) -> Result<()> {
+    pub(crate) fn run_checked(&self, via: usize, args: &[String]) -> Result<()> {
         let line = args.join(" ");
         let output = self.nodes.run(via, args)?;
         let (outcome, reason) =

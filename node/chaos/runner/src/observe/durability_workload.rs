@@ -11,7 +11,7 @@ use pollux_probe::guest_connection::GuestProbeConnection;
 use crate::cancellation_flag::ChaosRunCancellationFlag;
 
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
-const BLOCKS: u32 = 512;
+pub(super) const BLOCKS: u32 = 512;
 const RATE: u32 = 8;
 /// Time between two of these steps.
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(1_000 / RATE as u64);
@@ -77,6 +77,12 @@ impl DurabilityWorkload {
     #[must_use]
     pub fn boots(&self) -> Vec<String> {
         self.state.lock().boots.clone()
+    }
+
+    /// The number of each block that the guest has last reported as flushed.
+    #[must_use]
+    pub fn flushed(&self) -> Vec<u64> {
+        self.state.lock().flushed.clone()
     }
 
     /// The findings since the last call.
@@ -158,12 +164,12 @@ fn start_in_guest(
 }
 
 /// The numbers in `OK 4 7 ...`.
-fn numbers(response: &str) -> Option<Vec<u64>> {
+pub(super) fn numbers(response: &str) -> Option<Vec<u64>> {
     response.strip_prefix("OK ")?.split(' ').map(|number| number.parse().ok()).collect()
 }
 
 /// The blocks that hold less than what was flushed to them.
-fn find_lost_blocks(flushed: &[u64], found: &[u64]) -> Option<String> {
+pub(super) fn find_lost_blocks(flushed: &[u64], found: &[u64]) -> Option<String> {
     let holds = |block: usize| found.get(block).copied().unwrap_or_default();
     let lost: Vec<usize> = (0..flushed.len()).filter(|block| holds(*block) < flushed[*block]).collect();
     let first = *lost.first()?;

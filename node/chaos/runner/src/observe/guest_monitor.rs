@@ -138,6 +138,12 @@ impl GuestProbeSet {
         Ok(observed)
     }
 
+    /// See [`DurabilityWorkload::flushed`].
+    #[must_use]
+    pub fn flushed(&self) -> Vec<u64> {
+        self.workload.flushed()
+    }
+
     /// Discards the outages so far. The pause while protection is set up is not caused by a fault.
     pub fn reset_blackout(&self) {
         drop(self.blackout.mark("beginning"));

@@ -1,5 +1,6 @@
 //! Monitors guests and nodes from outside.
 
+pub mod backup_audit;
 pub mod durability_workload;
 pub mod fdb_monitor;
 pub mod guest_monitor;

@@ -1,0 +1,120 @@
+//! Backs up all guests every minute, and checks that each backup restores to a state that its guest once had.
+//!
+//! Each block of the guest's workload has a digest of the whole disk at the time of its write, so the guest's program
+//! can tell one moment from a mix. To catch a backup that is consistent but stale, the audit notes what the guests had
+//! flushed at times when no backup was running.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use pollux_api::{BackupJobView, BackupView};
+use tempfile::TempDir;
+
+use super::durability_workload::{BLOCKS, find_lost_blocks, numbers};
+use crate::{
+    cluster_status::inventory::{split_args, to_args},
+    lab::lab_setup::{RunningLabTestbed, TestbedConfig},
+    scoped_threads::parallel_map,
+};
+
+/// The time for the last backups to finish.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The backups of one lab.
+#[derive(Debug)]
+pub struct BackupAudit {
+    dir: TempDir,
+    guest_program: PathBuf,
+    /// The backups that existed at some time, and the blocks that each guest had flushed before any other began.
+    marks: Vec<(BTreeSet<String>, Vec<Vec<u64>>)>,
+}
+
+impl BackupAudit {
+    /// Creates a repository and a job.
+    ///
+    /// # Errors
+    /// A command fails.
+    pub fn start(testbed: &RunningLabTestbed, config: &TestbedConfig) -> Result<Self> {
+        let dir =
+            tempfile::Builder::new().prefix("pollux-chaos.").tempdir_in(std::path::absolute(&config.pools_dir)?)?;
+        let (vault, sheet) = (dir.path().join("vault"), dir.path().join("sheet"));
+        fs::create_dir(&vault)?;
+        let added: serde_json::Value = testbed.nodes.query(0, &["repo", "add", "vault", &vault.to_string_lossy()])?;
+        fs::write(&sheet, added.to_string())?;
+        testbed.run_checked(0, &to_args(&["repo", "confirm", "vault", "--key", &sheet.to_string_lossy()]))?;
+        testbed.run_checked(0, &split_args("backup job create minutely --vms all --every 1m --keep 65535"))?;
+        Ok(Self { dir, guest_program: config.guest.join("pollux-guest"), marks: Vec::new() })
+    }
+
+    /// Notes the least that all future backups must have, unless one is running.
+    pub fn mark(&mut self, testbed: &RunningLabTestbed) {
+        let flushed = testbed.monitors.iter().map(|monitor| monitor.flushed()).collect();
+        if is_idle(testbed)
+            && let Ok(listed) = list(testbed)
+        {
+            self.marks.push((listed.into_iter().map(|backup| backup.id).collect(), flushed));
+        }
+    }
+
+    /// Ends the job, and restores every backup. Returns their number, and what is wrong with them.
+    #[must_use]
+    pub fn finish(self, testbed: &RunningLabTestbed) -> (usize, Vec<String>) {
+        let backups = match stop_job(testbed) {
+            Ok(backups) => backups,
+            Err(error) => return (0, vec![format!("the backups cannot be checked: {error:#}")]),
+        };
+        let check_guest = |(guest, definition): (usize, &crate::lab::guest_definitions::LabVmDefinition)| {
+            let own = backups.iter().filter(|backup| backup.vm == definition.name);
+            let failure = |backup: &BackupView| {
+                let error = self.check(testbed, guest, backup).err().filter(|_| !testbed.interrupt.is_set())?;
+                Some(format!("backup {} of {}: {error:#}", backup.id, backup.vm))
+            };
+            own.filter_map(failure).collect::<Vec<_>>()
+        };
+        (backups.len(), parallel_map(testbed.guests.iter().enumerate(), check_guest).concat())
+    }
+
+    fn check(&self, testbed: &RunningLabTestbed, guest: usize, backup: &BackupView) -> Result<()> {
+        let (copy, image) = (format!("copy{guest}"), self.dir.path().join(format!("{}.raw", backup.id)));
+        let run = |line: String| testbed.run_checked(guest % testbed.nodes.hosts().len(), &split_args(&line));
+        run(format!("backup restore {} --id {} --as {copy} --new-identity", backup.vm, backup.id))?;
+        let exported = run(format!("volume export {copy}-disk --format raw --to {}", image.display()));
+        run(format!("vm delete {copy} --volumes --now --yes")).and(exported)?;
+
+        let output =
+            Command::new(&self.guest_program).arg("--check-image").arg(&image).arg(BLOCKS.to_string()).output();
+        let report = String::from_utf8_lossy(&output.context("cannot run the guest's program")?.stdout).into_owned();
+        fs::remove_file(&image)?;
+        let found = numbers(report.trim()).ok_or_else(|| anyhow!("{}", report.trim()))?;
+        let mark = self.marks.iter().rfind(|(listed, _)| !listed.contains(&backup.id));
+        mark.and_then(|(_, flushed)| find_lost_blocks(&flushed[guest], &found))
+            .map_or(Ok(()), |lost| Err(anyhow!(lost)))
+    }
+}
+
+fn stop_job(testbed: &RunningLabTestbed) -> Result<Vec<BackupView>> {
+    testbed.run_checked(0, &split_args("backup job pause minutely"))?;
+    let started = Instant::now();
+    while !is_idle(testbed) {
+        ensure!(started.elapsed() < FINISH_TIMEOUT && !testbed.interrupt.is_set(), "the last ones do not finish");
+        testbed.interrupt.sleep(POLL_INTERVAL);
+    }
+    testbed.run_checked(0, &split_args("repo verify vault --read 100"))?;
+    list(testbed)
+}
+
+fn is_idle(testbed: &RunningLabTestbed) -> bool {
+    let jobs = testbed.nodes.query::<Vec<BackupJobView>>(0, &["backup", "job", "list"]);
+    jobs.is_ok_and(|jobs| jobs.iter().all(|job| job.pending == 0))
+}
+
+fn list(testbed: &RunningLabTestbed) -> Result<Vec<BackupView>> {
+    Ok(testbed.nodes.query(0, &["backup", "list"])?)
+}
