@@ -5,6 +5,7 @@
 //! The benchmark runs on a thread, while the main thread waits for it or a signal and then cleans up. A separate
 //! process cleans up if this one is killed ([`pollux_chaos::lab::teardown_watchdog`]).
 
+mod backup;
 mod compared_migrators;
 mod comparison;
 mod cpu_load_generator;
@@ -67,6 +68,8 @@ enum BenchSubcommand {
     Devices(device_overhead::DeviceBenchOptions),
     /// Takes snapshots of a fragmented volume under a guest that writes.
     Snapshot(snapshot::SnapshotBenchOptions),
+    /// Backs up and restores the same disk with Pollux, restic, borg and QEMU's backup job.
+    Backup(backup::BackupBenchOptions),
     /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
     Machine(qemu_checkpoint_cost::CheckpointBenchOptions),
     /// Repeatedly kills the host of a lockstep VM, and breaks down the outage.
@@ -146,6 +149,10 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Guest(options) => {
             let all = guest_speed::run(&testbed()?, &options)?;
             BenchReport::new(&comparison::rows(&all), migration_report::table(&all), guest_speed::verdicts(&all))
+        }
+        BenchSubcommand::Backup(options) => {
+            let all = backup::run(&testbed()?, &options)?;
+            BenchReport::new(&comparison::rows(&all), migration_report::table(&all), backup::verdicts(&all))
         }
         BenchSubcommand::Lockstep(options) => {
             let all = lockstep::run(&testbed()?, &options)?;
