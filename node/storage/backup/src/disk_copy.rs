@@ -87,8 +87,7 @@ impl DiskCopy {
         on_read: &(impl Fn(u64, u64) -> F + Sync),
     ) -> Result<u64, CopyError> {
         let size = self.size;
-        let next = move |last: &Range<u64>| chunks.next_run(last.end, READ_BYTES_MAX).filter(|run| run.start < size);
-        let runs = std::iter::successors(next(&(0..0)), next);
+        let runs = chunks.runs(READ_BYTES_MAX).take_while(move |run| run.start < size);
         let copies = stream::iter(runs).map(|run| self.copy_run(run.start..run.end.min(size), worker, on_read));
         copies.buffer_unordered(READS_MAX).try_fold(0, |sum, changed| std::future::ready(Ok(sum + changed))).await
     }

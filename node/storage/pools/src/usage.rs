@@ -108,14 +108,13 @@ impl NodeStorage {
         let has_clones = volumes.any(|volume| volume.replicas.values().any(is_clone_here));
         drop(volumes);
         let is_expected = |it: &pollux_state::volume::Replica| it.pool == id && it.is_healthy();
-        let expected: Vec<ReplicaId> = self
-            .state()
+        let expected: Vec<ReplicaId> = state
             .volumes_in(id)
             .flat_map(|volume| &volume.replicas)
             .filter(|(_, it)| is_expected(it))
             .map(|(id, _)| *id)
             .collect();
-        let (name, deleted) = (pool.name.clone(), self.state().recycle_bin.clone());
+        let (name, deleted) = (pool.name.clone(), state.recycle_bin.clone());
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
         let permit = QUERY_PERMITS.acquire().await?;
         let query = tokio::task::spawn_blocking(move || {
