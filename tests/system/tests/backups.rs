@@ -57,8 +57,9 @@ fn running_guest_is_backed_up_incrementally_and_proven() {
     cluster.migrate("n1", "n2");
     assert!(back_up(&cluster, &guest, "n1") <= 3 * MIB);
 
-    // The copy has the same addresses, and must not take the original's clients.
-    let _: Value = cluster.pollux("n1", &["backup", "prove", "web", "--check", &has_payload]).json();
+    // The copy has the same addresses, and must not take the original's clients. Its check outlasts a request to the agent.
+    let check = format!("sleep 3; {has_payload}");
+    let _: Value = cluster.pollux("n1", &["backup", "prove", "web", "--check", &check, "--prove-timeout", "3m"]).json();
     let listed: Value = cluster.run("n1", "backup list web").json();
     assert_eq!((&listed[0]["proven"], &listed[1]["proven"]), (&false.into(), &true.into()), "{listed}");
     assert_eq!(guest.boot_id(), boot);

@@ -3,10 +3,12 @@
 //! Requests and responses are JSON lines. The few known requests are matched by name.
 
 use std::{
+    cell::RefCell,
+    collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, BufRead, BufReader, Write},
     path::PathBuf,
-    process::Stdio,
+    process::{Child, Stdio},
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -22,6 +24,11 @@ const CHANNEL: &str = "org.qemu.guest_agent.0";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Precedes a sync request and its response.
 const SENTINEL: char = '\u{ff}';
+
+thread_local! {
+    /// The commands whose end was not reported yet, by process ID.
+    static COMMANDS: RefCell<BTreeMap<u64, Child>> = const { RefCell::new(BTreeMap::new()) };
+}
 
 /// Answers for as long as the machine lives, if it has such a channel.
 pub(crate) fn serve() {
@@ -62,14 +69,9 @@ fn respond(request: &str) -> String {
     }
     // First, because a command may contain any other name.
     let result = if let Some(command) = shell_command(request) {
-        let status = crate::shell::shell().arg("-c").arg(command).stdin(Stdio::null()).status();
-        // The command has ended already, and its "process ID" carries its exit code.
-        status
-            .map(|status| format!("{{\"pid\": {}}}", crate::shell::code(status) + 1))
-            .map_err(|_| "it cannot be started")
+        start_command(&command)
     } else if request.contains("guest-exec-status") {
-        let code = number_after(request, "\"pid\":").and_then(|pid| pid.checked_sub(1));
-        code.map(|code| format!("{{\"exited\": true, \"exitcode\": {code}}}")).ok_or("no such process")
+        number_after(request, "\"pid\":").ok_or("no process ID").and_then(command_status)
     } else if request.contains("guest-ping") {
         Ok("{}".to_owned())
     } else if request.contains("guest-get-time") {
@@ -85,6 +87,24 @@ fn respond(request: &str) -> String {
         Ok(value) => format!("{{\"return\": {value}}}\n"),
         Err(why) => format!("{{\"error\": {{\"class\": \"GenericError\", \"desc\": \"{why}\"}}}}\n"),
     }
+}
+
+/// Responds at once, as QEMU's agent does, because Pollux waits only briefly for a response.
+fn start_command(command: &str) -> Result<String, &'static str> {
+    let child = crate::shell::shell().arg("-c").arg(command).stdin(Stdio::null()).spawn();
+    let child = child.map_err(|_| "it cannot be started")?;
+    let pid = u64::from(child.id());
+    COMMANDS.with_borrow_mut(|commands| commands.insert(pid, child));
+    Ok(format!("{{\"pid\": {pid}}}"))
+}
+
+fn command_status(pid: u64) -> Result<String, &'static str> {
+    COMMANDS.with_borrow_mut(|commands| {
+        let status = commands.get_mut(&pid).and_then(|child| child.try_wait().ok()).ok_or("no such process")?;
+        let Some(status) = status else { return Ok("{\"exited\": false}".to_owned()) };
+        commands.remove(&pid);
+        Ok(format!("{{\"exited\": true, \"exitcode\": {}}}", crate::shell::code(status)))
+    })
 }
 
 /// The command in a request to execute `sh -c COMMAND`. Only quotes and backslashes are unescaped.
