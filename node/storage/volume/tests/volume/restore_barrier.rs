@@ -49,3 +49,36 @@ async fn missing_data_stays_closed_without_a_restore() {
     assert!(pollux_disk::read(&mut volume, 0, 4096).await.is_err());
     assert!(write(&mut volume, 0, 1, 4096).await.is_err());
 }
+
+/// The writer crashes after it has restored a chunk, and before the log knows. True if the guest loses an acknowledged write.
+async fn loses_a_write_in_a_crash(opens_before_the_log_knows: bool) -> bool {
+    let (fixture, mut volume, handle) = running().await;
+    let (barrier, restored) = (volume.close_unrestored(&handle, first_chunk()), Bytes::from(vec![7; 4096]));
+    poll_while(&mut volume, barrier.write(0, restored.clone())).await.unwrap();
+    poll_while(&mut volume, barrier.open_to_reads(first_chunk())).await;
+    if opens_before_the_log_knows {
+        poll_while(&mut volume, barrier.open_to_writes(first_chunk())).await;
+    }
+    let is_acknowledged = tokio::select! {
+        written = write(&mut volume, 0, 2, 4096) => written.is_ok(),
+        () = wait_until_blocked(&barrier, true) => false,
+    };
+    drop(volume);
+    fixture.restart("boot").await;
+
+    let (mut volume, handle) = fixture.start().await;
+    let barrier = volume.close_unrestored(&handle, first_chunk());
+    poll_while(&mut volume, barrier.write(0, restored)).await.unwrap();
+    poll_while(&mut volume, barrier.open_to_writes(first_chunk())).await;
+    is_acknowledged && read(&mut volume, 0, 4096).await != [2; 4096]
+}
+
+#[tokio::test]
+async fn next_writer_replaces_no_acknowledged_write() {
+    assert!(!loses_a_write_in_a_crash(false).await);
+}
+
+#[tokio::test]
+async fn write_before_the_log_entry_is_lost_in_a_crash() {
+    assert!(loses_a_write_in_a_crash(true).await);
+}
