@@ -11,6 +11,7 @@ macro_rules! for_each_target {
     ($macro:ident) => {
         $macro! {
             api_requests,
+            backup_settings,
             commands,
             console_frames,
             images,

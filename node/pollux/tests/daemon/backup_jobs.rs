@@ -4,7 +4,10 @@ use std::{collections::BTreeSet, fs};
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_until};
+use crate::{
+    harness::{TestCluster, wait_until},
+    notifications::serve_webhook,
+};
 
 #[test]
 fn job_runs_under_a_new_leader_with_the_key_from_another_host() {
@@ -44,12 +47,16 @@ fn failure_is_reported_and_only_a_success_expires_backups() {
     let before = ids();
 
     // An unmounted share.
+    let (webhook, messages) = serve_webhook();
+    cluster.run(&format!("notify add chat --webhook http://{webhook}/hook?token=secret")).success();
     fs::rename(&vault, cluster.dir().join("away")).unwrap();
     fs::create_dir(&vault).unwrap();
     assert_eq!(run()["failed"][0], "web");
     let status = cluster.run("cluster status").out;
     assert!(status.contains("backup job nightly has failed for VM web") && status.contains("is mounted"), "{status}");
     assert!(cluster.run("metrics").out.contains("pollux_backup_job_failed_tasks{backup_job=\"nightly\"} 1"));
+    let sent = || serde_json::to_string(&*messages.lock()).unwrap();
+    wait_until("the notification", sent, |text| text.contains("backup job nightly has failed for VM web"));
     assert_eq!(fs::read_dir(&vault).unwrap().count(), 0);
     fs::rename(cluster.dir().join("away"), &vault).unwrap();
     assert_eq!((ids(), before.len()), (before.clone(), 3));

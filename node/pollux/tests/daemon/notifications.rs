@@ -53,7 +53,7 @@ impl Drop for MailServer {
 }
 
 /// Serves a webhook at `/hook?token=secret`, and collects its messages.
-fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>>>) {
+pub(crate) fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, messages) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
     let collected = messages.clone();

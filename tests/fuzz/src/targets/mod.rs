@@ -4,6 +4,7 @@ use crate::FuzzTarget;
 
 // Not by the macro below: rustfmt finds no module that a macro declares.
 mod api_requests;
+mod backup_settings;
 mod commands;
 mod console_frames;
 mod images;
