@@ -1,6 +1,7 @@
 //! `backup`: compares backups and restores with restic, borg and QEMU's backup job, and measures their cost to the guest.
 
 mod boot;
+mod guest_writes;
 mod memory;
 mod peers;
 
@@ -134,38 +135,25 @@ fn with_repository(testbed: &BenchTestbed, work: impl FnOnce() -> Result<()>) ->
     Ok(fs::remove_dir_all(vault)?)
 }
 
-fn import(testbed: &BenchTestbed, image: &Path) -> Result<()> {
+fn import(testbed: &BenchTestbed, volume: &str, image: &Path) -> Result<()> {
     let (from, pool) = (image.to_string_lossy(), pool_on(testbed.source.name()));
-    testbed.pollux(&["volume", "import", DISK, "--from", &from, "--format", "raw", "--pool", &pool]).map(drop)
+    testbed.pollux(&["volume", "import", volume, "--from", &from, "--format", "raw", "--pool", &pool]).map(drop)
 }
 
 fn measure_pollux(testbed: &BenchTestbed, image: &Path, mib: u64, samples: &mut Samples) -> Result<()> {
-    import(testbed, image)?;
+    import(testbed, DISK, image)?;
     vm_with_volume::start(testbed, MEMORY_MIB)?;
     testbed.wait_booted()?;
-    // The first time lets QEMU translate the guest's code.
-    let untracked = write_rate(testbed).and_then(|_| write_rate(testbed))?;
-    ["writes-between", "writes-during"].into_iter().for_each(|case| samples.add(case, NO_BACKUP, IOPS, untracked));
     samples.time("first", POLLUX, || testbed.pollux(&["backup", "create", NAME]))?;
     for (case, kib) in INCREMENTS {
         change_one_percent(testbed, mib, kib)?;
         samples.time(case, POLLUX, || testbed.pollux(&["backup", "create", NAME]))?;
     }
-    rustix::fs::sync();
-    samples.add("writes-between", POLLUX, IOPS, write_rate(testbed).and_then(|_| write_rate(testbed))?);
-    let task = testbed.pollux(&["backup", "create", NAME, "--full", "--no-wait"])?["id"].to_string();
-    samples.add("writes-during", POLLUX, IOPS, write_rate(testbed)?);
-    testbed.pollux(&["backup", "cancel", &task]).context("the backup was too short; raise --size")?;
+    guest_writes::measure(testbed, image, samples)?;
 
     vm_with_volume::destroy(testbed)?;
     samples.time("restore", POLLUX, || testbed.pollux(&["backup", "restore", NAME]))?;
     testbed.pollux(&["vm", "delete", NAME, "--volumes", "--now", "--yes"]).map(drop)
-}
-
-/// The guest's writes of 4 KiB in a second, one at a time.
-fn write_rate(testbed: &BenchTestbed) -> Result<f64> {
-    let reply = testbed.request_ok("DISKBENCH /dev/vda write 4096 1 2000", RESPONSE_TIMEOUT)?;
-    Ok(reply.trim_start_matches("OK ").parse::<f64>()? / 2.0)
 }
 
 /// Has the guest overwrite every hundredth block of `kib` with random data.

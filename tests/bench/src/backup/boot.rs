@@ -17,7 +17,7 @@ pub(super) fn measure(testbed: &BenchTestbed, image: &Path, runs: u32, samples: 
     let boot = |line: &[&str]| testbed.pollux(line).and_then(|_| testbed.wait_booted());
     let (node, nic) = (testbed.source.name(), format!("br0,mac={MAC}"));
     for _ in 0..runs {
-        import(testbed, image)?;
+        import(testbed, DISK, image)?;
         testbed.pollux(&[
             "vm",
             "create",
