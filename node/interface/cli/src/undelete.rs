@@ -1,7 +1,7 @@
 //! `pollux vm undelete` and `pollux volume undelete`.
 
 use clap::Args;
-use pollux_api::{DeletedView, Undelete};
+use pollux_api::{ApiError, DeletedView, ErrorCode, ErrorKind, Undelete};
 
 use crate::{
     CliContext,
@@ -21,8 +21,11 @@ pub(crate) struct UndeleteArgs {
 }
 
 /// True if the cluster keeps what is deleted. Older ones do not.
-pub(crate) async fn is_supported(context: &CliContext) -> bool {
-    context.client.deleted().await.is_ok()
+pub(crate) async fn is_supported(context: &CliContext) -> Result<bool, ApiError> {
+    match context.client.deleted().await {
+        Err(error) if error.kind == ErrorKind::NotFound || error.code == ErrorCode::UpgradeRequired => Ok(false),
+        listed => listed.map(|_| true),
+    }
 }
 
 /// True if the deletion of these volumes can be undone.
@@ -32,7 +35,7 @@ pub(crate) async fn keeps(context: &CliContext, volumes: &[impl AsRef<str> + Syn
             return false;
         }
     }
-    is_supported(context).await
+    is_supported(context).await.unwrap_or(false)
 }
 
 /// The end of a confirmation's text.

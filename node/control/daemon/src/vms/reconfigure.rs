@@ -300,7 +300,8 @@ impl DaemonApiService {
         let trunk = config.trunk.as_deref().map(str::parse).transpose();
         let trunk = trunk.map_err(|error| ApiError::invalid(format!("invalid trunk: {error}")))?.unwrap_or_default();
         let mtu = config.mtu.or(current.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT);
-        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected: false })
+        let disconnected = current.is_some_and(|nic| nic.disconnected);
+        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected })
     }
 
     /// A locally administered address in QEMU's range; the cluster rejects duplicates.

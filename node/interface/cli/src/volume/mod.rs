@@ -324,7 +324,7 @@ async fn delete(context: &CliContext, name: &str, now: bool, yes: bool) -> Resul
         return Err(ApiError::new(ErrorCode::InvalidVolumeState, why).volume(name).vm(vm.as_str()).todo(todo).into());
     }
     // An older daemon would refuse `now`, and always deletes permanently.
-    let can_undo = (now || !yes) && undelete::is_supported(context).await;
+    let can_undo = (now || !yes) && undelete::is_supported(context).await?;
     if !yes {
         let (size, replicas) = (bytes(volume.size_bytes), pluralize(volume.replicas.len() as u64, "replica"));
         let what = format!(
