@@ -25,7 +25,7 @@ vnc:
 image: disk
 repository:
 volume: disk link mirror wire
-backup: disk mirror repository state volume wire
+backup: cgroup disk mirror repository state volume wire
 cgroup:
 qemu: cgroup wire
 memory: wire

@@ -4,14 +4,16 @@
 //! counts is the VM's control group if it has the `cpu` controller, and otherwise the session's autogroup.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, Write as _},
 };
 
-use crate::VmCgroup;
+use crate::{BACKGROUND, VmCgroup};
 
 /// The largest `cpu.weight`.
 const WEIGHT_MAX: u64 = 10_000;
+/// The weight of background work. On a saturated host it still gets a fifth of what a VM gets.
+const BACKGROUND_WEIGHT: u64 = 20;
 
 /// The CPU weight of one process. A high one costs others nothing while the process sleeps.
 #[derive(Debug)]
@@ -47,10 +49,26 @@ impl CpuWeight {
     }
 }
 
+/// Makes the calling process yield to the VMs of the daemon whose group is `node`. It gets a session of its own.
+///
+/// # Errors
+/// As for [`CpuWeight::open`], or the process leads a process group.
+pub fn run_in_background(node: &str) -> io::Result<()> {
+    let pid = rustix::process::setsid()?.as_raw_pid();
+    let has_cpu = |controllers: String| controllers.split_whitespace().any(|it| it == "cpu");
+    let parent = crate::mount().map(|mount| mount.join(node));
+    let parent = parent.filter(|it| fs::read_to_string(it.join("cgroup.subtree_control")).is_ok_and(has_cpu));
+    let group = parent.map(|parent| VmCgroup::at(parent.join(BACKGROUND)));
+    if let Some(group) = &group {
+        crate::create(&group.path).map_err(io::Error::other)?;
+        fs::write(group.procs(), pid.to_string())?;
+    }
+    CpuWeight::open(group.as_ref(), pid)?.set(BACKGROUND_WEIGHT)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{
-        fs,
         io::{BufRead as _, BufReader},
         path::Path,
         process::{Command, Stdio},

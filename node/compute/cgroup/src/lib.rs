@@ -31,13 +31,15 @@ use rustix::{
     time::Timespec,
 };
 
-pub use cpu_weight::CpuWeight;
+pub use cpu_weight::{CpuWeight, run_in_background};
 pub use memory_holder::{MemoryHolderCommand, RetainedMemoryHolder};
 
 /// The controllers that limits need.
 const CONTROLLERS: [&str; 2] = ["memory", "pids"];
 /// Prefix of the groups that keep a guest's memory for the next daemon ([`MemoryHolderCommand`]).
 const HOLDER_PREFIX: &str = "kept-";
+/// The group of the daemon's children that yield to the VMs ([`run_in_background`]).
+const BACKGROUND: &str = "background";
 /// Time that killed processes may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Threads that QEMU needs beyond its vCPUs: a few of its own, and up to 64 that wait for files.
@@ -182,6 +184,7 @@ impl VmCgroupTree {
     /// Removes the daemon's own group when the daemon ends and no VM is left.
     pub fn close(&self) {
         // A group that is not empty stays; the next run clears it.
+        let _ = fs::remove_dir(self.node.join(BACKGROUND));
         let _ = fs::remove_dir(&self.node);
     }
 }

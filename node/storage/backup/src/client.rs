@@ -115,6 +115,11 @@ impl WorkerProgram {
 }
 
 impl BackupWorker {
+    /// Lets the VMs of the daemon with this control group go first on a busy host. Not for a worker that a guest waits for.
+    pub async fn run_in_background(&self, cgroup: &str) -> Result<(), WorkerError> {
+        self.call(&Request::RunInBackground { cgroup: cgroup.into() }).await
+    }
+
     /// Lists the backups of one VM, or of all.
     pub async fn list(&self, vm: Option<&str>) -> Result<BackupList, WorkerError> {
         self.call(&Request::List { vm: vm.map(Into::into) }).await

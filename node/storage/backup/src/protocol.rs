@@ -51,6 +51,9 @@ fn check_length(bytes: usize) -> io::Result<usize> {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
     Open(Box<RepositoryAccess>, OpenWith),
+    RunInBackground {
+        cgroup: String,
+    },
     List {
         vm: Option<String>,
     },

@@ -69,19 +69,19 @@ impl Repository {
         Self::with_store(store, options, RepositoryKey(created.key()))
     }
 
-    /// Opens a repository with the key from its recovery sheet.
+    /// Opens a repository with the key from its recovery sheet. Also returns that key as restic needs it typed.
     ///
     /// # Errors
     /// As for [`Self::open`].
-    pub fn recover(options: &StoreOptions, recovery_key: &RecoveryKey) -> Result<Self, RepositoryError> {
+    pub fn recover(options: &StoreOptions, typed: &RecoveryKey) -> Result<(Self, RecoveryKey), RepositoryError> {
         let store = store::connect(options)?;
         let open =
             |key: &RecoveryKey| unlock(unopened(plain_backend(&store), None)?, &Credentials::password(key.expose()));
-        let opened = match (open(recovery_key), recovery_key.corrected()) {
-            (Err(RepositoryError::WrongKey), Some(corrected)) => open(&corrected)?,
-            (opened, _) => opened?,
+        let (opened, key) = match (open(typed), typed.corrected()) {
+            (Err(RepositoryError::WrongKey), Some(corrected)) => (open(&corrected)?, corrected),
+            (opened, _) => (opened?, typed.clone()),
         };
-        Self::with_store(store, options, RepositoryKey(opened.key()))
+        Ok((Self::with_store(store, options, RepositoryKey(opened.key()))?, key))
     }
 
     /// Opens a repository with the key that [`Self::key`] returned.

@@ -103,7 +103,8 @@ fn backup_after_an_aborted_one_reuses_its_packs() {
 fn repository_opens_only_with_its_key() {
     let (vault, other) = (Vault::new(), Vault::new());
     let from_paper = RecoveryKey::from_input(&vault.key.expose().to_lowercase().replace('-', " "));
-    let recovered = Repository::recover(&vault.options, &from_paper).unwrap();
+    let (recovered, corrected) = Repository::recover(&vault.options, &from_paper).unwrap();
+    assert_eq!(corrected, vault.key);
     let saved = serde_json::to_string(recovered.key()).unwrap();
     Repository::open(&vault.options, &serde_json::from_str(&saved).unwrap()).unwrap();
 
@@ -132,7 +133,7 @@ fn repository_can_be_shared_with_restic() {
     let (mut vault, disk) = (Vault::new(), random(1, CHUNK));
     vault.key = RecoveryKey::from_input("a password of the user's choice");
     vault.run("rm -r vault; echo notes > notes; restic init; restic backup notes");
-    vault.repository = Repository::recover(&vault.options, &vault.key).unwrap();
+    vault.repository = Repository::recover(&vault.options, &vault.key).unwrap().0;
     let backup = vault.back_up(&disk, None, &[]);
     vault.repository.mark_proven(backup.metadata.id).unwrap();
     vault.repository.prune(std::time::Duration::ZERO).unwrap();

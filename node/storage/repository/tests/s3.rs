@@ -140,7 +140,7 @@ fn backups_on_s3_are_pruned_and_pass_the_check_of_restic() {
 
     assert_eq!(vault.listed(), [increment.metadata.id]);
     assert_eq!(vault.repository.verify(100).unwrap().damaged_files, [""; 0]);
-    assert_restores(&Repository::recover(&vault.options, &vault.key).unwrap(), &increment, &disk);
+    assert_restores(&Repository::recover(&vault.options, &vault.key).unwrap().0, &increment, &disk);
     fs::write(vault.directory.path().join("expected"), disk).unwrap();
     vault.run("restic check --read-data; restic dump latest /disks/root | tar -xO | cmp - expected");
 }
@@ -197,7 +197,7 @@ fn locked_backup_survives_an_intruder_with_the_access_key() {
     }
     assert!(Repository::recover(&vault.options, &vault.key).is_err());
 
-    let view = Repository::recover(&before, &vault.key).unwrap();
+    let (view, _) = Repository::recover(&before, &vault.key).unwrap();
     assert_restores(&view, &view.catalog().unwrap().backups[0], &disk);
     assert!(matches!(store_error(view.begin_backup()), StoreError::ReadOnly));
 }

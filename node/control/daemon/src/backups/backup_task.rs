@@ -86,8 +86,10 @@ pub(super) async fn run(
     mut is_full: bool,
     cancel: &CancellationToken,
 ) -> Result<BackupReport, TaskError> {
-    let (storage, worker) =
-        (api.worker()?, unless_cancelled(cancel, async { Ok(workers::open(&api.0, repository).await?) }).await?);
+    let (storage, worker) = (
+        api.worker()?,
+        unless_cancelled(cancel, async { Ok(workers::open_in_background(&api.0, repository).await?) }).await?,
+    );
     loop {
         let state = api.applied();
         let vm = task.vm.and_then(|vm| state.vms.get(&vm)).cloned().ok_or_else(|| interrupted("the VM was deleted"))?;

@@ -10,6 +10,7 @@ use pollux_backup::DiskContents;
 use pollux_http::Storage as _;
 use pollux_state::{
     BackupCommand, ClusterState, Command, VolumeCommand,
+    apply::lookup::VmTerm,
     backup::{BackupRepository, BackupTaskId},
     limits::NAME_MAX,
     validation::check_name,
@@ -22,7 +23,7 @@ use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     name_list_format::{derived_volume_name, format_names},
     storage::{find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
-    vms::create_vm::ValidatedNewVm,
+    vms::{create_vm::ValidatedNewVm, device_resolution::parse_mac},
 };
 
 impl DaemonApiService {
@@ -106,11 +107,12 @@ impl DaemonApiService {
         }
         let validate = |vm: &CreateVm| Box::pin(self.validate_new_vm(&state, vm.clone()));
         let (mut new, mut accepted) = (validate(&bare).await?, bare);
-        for what in ["affinity rules", "protection"] {
-            let richer = match what {
-                "protection" => CreateVm { protection: definition.vm.protection, ..accepted.clone() },
-                _ => CreateVm { placement: definition.vm.placement.clone(), ..accepted.clone() },
-            };
+        let additions: [(&str, &(dyn Fn(CreateVm) -> CreateVm + Sync)); 2] = [
+            ("affinity rules", &|vm| CreateVm { placement: definition.vm.placement.clone(), ..vm }),
+            ("protection", &|vm| CreateVm { protection: definition.vm.protection, ..vm }),
+        ];
+        for (what, add) in additions {
+            let richer = add(accepted.clone());
             if richer != accepted {
                 match validate(&richer).await {
                     Ok(validated) => (new, accepted) = (validated, richer),
@@ -226,11 +228,8 @@ fn check_free(state: &ClusterState, vm: &CreateVm, volumes: &[String], is_test: 
         let todo = "delete or rename it first, or give the VM another name: --as NAME";
         return Err(taken(format!("volume {name} exists already"), todo).volume(name));
     }
-    let has_mac = |nic: &Nic| !is_test && vm.nics.iter().any(|it| it.mac == Some(nic.mac.to_string()));
-    let clash = state
-        .vms
-        .values()
-        .find_map(|other| Some((other.spec.connected_nics().find(|nic| has_mac(nic))?.mac, &other.spec.name)));
+    let mut macs = vm.nics.iter().filter(|_| !is_test).filter_map(|nic| parse_mac(nic.mac.as_ref()?).ok());
+    let clash = macs.find_map(|mac| Some((mac, &state.vms.find(VmTerm::Mac(mac)).next()?.spec.name)));
     let Some((mac, other)) = clash else { return Ok(()) };
     let todo = format!("delete VM {other} first, or give the restored VM new addresses: --new-identity");
     Err(taken(format!("VM {other} has the MAC address {mac}, which the backup has, too"), &todo).vm(other))

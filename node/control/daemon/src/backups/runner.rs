@@ -144,7 +144,7 @@ async fn execute(
     let repository = repository_by_id(&api.0, task.repository)?;
     let failed = |error| worker_error(&api.0, &repository.name, &error);
     let open = async |phase| {
-        let worker = workers::open(&api.0, &repository).await?;
+        let worker = workers::open_in_background(&api.0, &repository).await?;
         api.0.backups.set_phase(task.id, phase, 0);
         Ok::<_, ApiError>(worker)
     };

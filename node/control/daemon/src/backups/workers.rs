@@ -62,6 +62,16 @@ pub(super) async fn open(daemon: &DaemonContext, repository: &BackupRepository) 
     Ok(opened.map_err(|error| worker_error(daemon, &repository.name, &error))?.0)
 }
 
+/// The same for a backup, a prune or a verification, which guests need not wait for.
+pub(super) async fn open_in_background(
+    daemon: &DaemonContext,
+    repository: &BackupRepository,
+) -> Result<BackupWorker, ApiError> {
+    let worker = open(daemon, repository).await?;
+    let lowered = worker.run_in_background(&daemon.backups.cgroup).await;
+    lowered.map(|()| worker).map_err(|error| worker_error(daemon, &repository.name, &error))
+}
+
 /// Waits until an API request may start a worker.
 pub(super) async fn api_permit(daemon: &DaemonContext) -> Result<SemaphorePermit<'_>, ApiError> {
     daemon.backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))

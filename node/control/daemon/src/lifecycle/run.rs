@@ -422,10 +422,11 @@ async fn open_daemon(
         return Err(DaemonRunError::LogEntriesLost { name: identity.name().to_owned(), what });
     }
     let authority = load_ca_key(dir, &identity)?;
+    let cgroup = cgroup_name(config, &node, &identity);
     let host: Arc<dyn HostHypervisorBackend> = if identity.role() == PeerMembershipRole::Witness {
         Arc::new(WitnessPlatform)
     } else {
-        machines(&cgroup_name(config, &node, &identity)).map_err(|error| DaemonRunError::Host(error.to_string()))?
+        machines(&cgroup).map_err(|error| DaemonRunError::Host(error.to_string()))?
     };
     if !chaos::delay_startup(dir, stop, &config.socket).await {
         return Ok(None);
@@ -455,7 +456,7 @@ async fn open_daemon(
             identity: config.users.for_image_tool(),
             limits: QemuImgLimits::default(),
         },
-        backups: NodeBackups::new(config.backup_worker.clone()),
+        backups: NodeBackups::new(config.backup_worker.clone(), cgroup),
         transfers: ImportExportJobs::default(),
         uploads: UploadedImageStore::new(dir.uploads()),
         port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),

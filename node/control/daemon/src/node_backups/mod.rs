@@ -18,6 +18,8 @@ const API_WORKERS_MAX: usize = 4;
 
 pub(crate) struct NodeBackups {
     pub(crate) program: WorkerProgram,
+    /// The control group of this node's VMs.
+    pub(crate) cgroup: String,
     pub(crate) api_workers: Semaphore,
     pub(crate) readers: readers::BackupReaders,
     /// The tasks that run here.
@@ -33,9 +35,9 @@ pub(crate) struct RepositorySecrets {
 }
 
 impl NodeBackups {
-    pub(crate) fn new(program: WorkerProgram) -> Self {
+    pub(crate) fn new(program: WorkerProgram, cgroup: String) -> Self {
         let (readers, progress) = Default::default();
-        Self { program, api_workers: Semaphore::new(API_WORKERS_MAX), readers, progress }
+        Self { program, cgroup, api_workers: Semaphore::new(API_WORKERS_MAX), readers, progress }
     }
 
     pub(crate) fn progress(&self, task: BackupTaskId) -> Option<BackupTaskProgress> {

@@ -48,6 +48,13 @@ impl Session {
         let repository = || self.repository.get().ok_or_else(|| invalid("no repository is open"));
         match request {
             Request::Open(access, with) => reply(self.open(*access, with)?),
+            Request::RunInBackground { cgroup } => {
+                // A container may forbid it, which costs only speed.
+                if let Err(error) = pollux_cgroup::run_in_background(&cgroup) {
+                    tracing::debug!(%error, "cannot lower the CPU weight");
+                }
+                reply(())
+            }
             Request::List { vm } => {
                 let catalog = repository()?.catalog()?;
                 let backups = catalog.backups.iter().filter(|it| vm.as_ref().is_none_or(|vm| *vm == it.metadata.vm));
@@ -127,7 +134,7 @@ impl Session {
                 let key = RecoveryKey::generate();
                 (Repository::create(&options, &key)?, key)
             }
-            OpenWith::RecoveryKey(typed) => recover(&options, RecoveryKey::from_input(&typed))?,
+            OpenWith::RecoveryKey(typed) => Repository::recover(&options, &RecoveryKey::from_input(&typed))?,
             OpenWith::Keys(keys) => {
                 (Repository::open(&options, &keys.master)?, RecoveryKey::from_input(&keys.recovery))
             }
@@ -177,14 +184,6 @@ impl Session {
         let BackupInfo { id, vm, vm_identity: vm_uuid, job, time, quiesced, .. } = new;
         let metadata = BackupMetadata { id: BackupId(id), vm, vm_uuid, job, time: timestamp(time)?, quiesced };
         Ok(info(&writer.commit(metadata, files.definition.as_bytes())?))
-    }
-}
-
-/// Returns the repository with the exact key that opens it.
-fn recover(options: &StoreOptions, typed: RecoveryKey) -> Result<(Repository, RecoveryKey), RepositoryError> {
-    match typed.corrected().map(|key| Ok((Repository::recover(options, &key)?, key))) {
-        None | Some(Err(RepositoryError::WrongKey)) => Ok((Repository::recover(options, &typed)?, typed)),
-        Some(result) => result,
     }
 }
 
