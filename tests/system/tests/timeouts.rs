@@ -29,8 +29,8 @@ fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
     for role in ["wait", "hang"] {
         let name = thread::current().name().expect("a test's thread has its name").to_owned();
         let mut child = Command::new(env::current_exe().unwrap());
-        child.args(["--exact", &name, "--nocapture"]).env(ROLE, role).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = child.spawn().unwrap();
+        child.args(["--exact", &name, "--include-ignored", "--nocapture"]).env(ROLE, role);
+        let mut child = child.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         let lab: LabName = lines.find_map(|line| line.split_once(LAB)?.1.parse().ok()).expect("its lab comes up");
 
