@@ -89,6 +89,10 @@ impl S3Location {
 impl fmt::Display for RepositoryLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // Without the slash, parsing would trim the name.
+            Self::Directory(path) if path.to_string_lossy().ends_with(char::is_whitespace) => {
+                write!(f, "{}/", path.display())
+            }
             Self::Directory(path) => path.display().fmt(f),
             Self::S3(S3Location { endpoint, bucket, prefix }) => {
                 f.write_str(format!("s3:{endpoint}{bucket}/{prefix}").trim_end_matches('/'))
