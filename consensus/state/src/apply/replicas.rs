@@ -67,12 +67,23 @@ impl LogEntryApplier<'_> {
         }
         self.check_not_rebuilding(volume, |rebuild| rebuild.to == replica)?;
         self.check_redundant(volume, replica)?;
+        self.check_not_needed_by_takeover(volume, replica)?;
         self.check_no_pending_copies(volume)?;
         self.replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} was removed")
         });
         let version = self.volume_mut(id)?.remove_replicas(|id| id == replica);
         Ok(ApplyOutcome::Set(version))
+    }
+
+    /// Until a guest has resumed after a takeover, only the replicas on its new host can roll back to its last epoch.
+    fn check_not_needed_by_takeover(&self, volume: &Volume, replica: ReplicaId) -> Result<(), Refusal> {
+        let vm = volume.user.and_then(|vm| self.state.vms.get(&vm));
+        let vm = vm.filter(|vm| self.state.level >= HEALING_SINCE && vm.taken.is_some_and(|taken| !taken.in_vain));
+        let host = self.state.node_of_replica(volume, replica);
+        let Some(vm) = vm.filter(|vm| vm.phase.owner().map(|owner| owner.node) == host) else { return Ok(()) };
+        let why = format!("VM {} is failing over, and resumes from that replica; try again in a moment", vm.spec.name);
+        Err(Refusal::volume(volume, why))
     }
 
     /// Promotes a stale replica. Nobody may be writing to it, or to the abandoned ones; the leader has checked the

@@ -138,6 +138,20 @@ fn lockstep_requested_with_data() -> ClusterStateFixture {
 }
 
 #[test]
+fn replica_stays_until_the_guest_has_resumed_from_it() {
+    let mut cluster = lockstep_requested_with_data();
+    let op = cluster.pair_with(1, N2);
+    cluster.accept(N1, paired(op, 1));
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    let (_, version, _) = cluster.set();
+    let remove = |replica| VolumeCommand::RemoveReplica { volume: DATA, replica, version };
+    cluster.refuse_with(N3, remove(R2), "is failing over");
+    cluster.clone().accept(N3, remove(R1));
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    cluster.accept(N3, remove(R2));
+}
+
+#[test]
 fn secondary_needs_every_volume_in_sync() {
     let mut cluster = lockstep_requested_with_data();
     cluster.refuse_with(N3, begin_pair(1, N3), "n3 has no in-sync replica of volume data");
