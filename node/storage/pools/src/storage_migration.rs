@@ -78,7 +78,8 @@ fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration
         | OperationKind::Rebuild { .. }
         | OperationKind::Balance => return None,
     };
-    Some((moving, since.saturating_add(keep_ms)))
+    // `since` is by another host's clock, which may have been ahead.
+    Some((moving, if keep_ms == 0 { 0 } else { since.saturating_add(keep_ms) }))
 }
 
 /// The migration's bandwidth limit, if any, in bytes per second.
@@ -414,6 +415,15 @@ mod tests {
         it.replicas.entry(NEW).and_modify(|replica| replica.failed = None);
         assert_eq!(finish.due(&state, &it, NOW), asked);
         assert_eq!(finish.due(&state, &it, NOW), None);
+    }
+
+    #[test]
+    fn old_replica_does_not_wait_for_a_clock_that_was_ahead() {
+        let (state, mut it) = migrated();
+        let kept = Some(VolumeMoveRetention { since: NOW + 3_600_000, report: ReplicaCopyReport::default() });
+        it.moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
+        assert_eq!(retiring_replicas(&state, &it, NOW), ([OLD].into(), None));
+        assert!(needs_writer(&state, &Volume { replicas: volume(&[NEW.0], &[NEW.0]).replicas, ..it }, NOW));
     }
 
     #[test]
