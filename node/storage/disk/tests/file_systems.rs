@@ -84,6 +84,15 @@ fn blocks_shared_by_clones_are_counted() {
 }
 
 #[test]
+fn reserved_blocks_do_not_count_as_used() {
+    // ext4 reserves a twentieth for root.
+    with_file_system("ext4", |path| {
+        let usage = Pool::open(path).unwrap().usage().unwrap();
+        assert!(usage.capacity - usage.free < MIB, "{usage:?}");
+    });
+}
+
+#[test]
 fn volume_size_is_limited_by_maximum_file_size() {
     for (kind, max) in [("ext4", VOLUME_BYTES_MAX - 4096), ("xfs", VOLUME_BYTES_MAX)] {
         with_file_system(kind, move |path| {

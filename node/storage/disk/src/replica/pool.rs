@@ -21,8 +21,8 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, FallocateFlags, FlockOperation, Mode, OFlags, RenameFlags, fallocate, flock, fstatfs, fstatvfs, fsync,
-        ftruncate, ioctl_ficlone, linkat, mkdirat, open, openat, renameat_with, unlinkat,
+        AtFlags, FallocateFlags, FlockOperation, Mode, OFlags, RenameFlags, StatVfs, fallocate, flock, fstatfs,
+        fstatvfs, fsync, ftruncate, ioctl_ficlone, linkat, mkdirat, open, openat, renameat_with, unlinkat,
     },
     io::Errno,
 };
@@ -92,6 +92,12 @@ pub const fn is_full(capacity: u64, free: u64) -> bool {
     capacity > 0 && free < FULL_BYTES && free <= capacity / 100
 }
 
+/// In bytes. Blocks that the file system reserves count neither as used nor as free, as in the percentage of `df`.
+fn capacity_and_free(stats: &StatVfs) -> (u64, u64) {
+    let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+    ((used + stats.f_bavail) * stats.f_frsize, stats.f_bavail * stats.f_frsize)
+}
+
 /// An existing replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaFileInfo {
@@ -153,7 +159,7 @@ impl Pool {
     /// If the kernel does not report them.
     pub fn usage(&self) -> Result<PoolSpace, PoolDirectoryError> {
         let stats = fstatvfs(&*self.directory).map_err(self.io_error("querying free space"))?;
-        let (capacity, free) = (stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize);
+        let (capacity, free) = capacity_and_free(&stats);
         let kind = fstatfs(&*self.directory).map_err(self.io_error("querying the file system type"))?.f_type;
         let (file_max, reflinks, in_memory) = (self.file_max, self.reflinks, MEMORY_FS_TYPES.contains(&kind));
         Ok(PoolSpace { capacity, free, file_max, in_memory, reflinks })
