@@ -61,6 +61,9 @@ pub struct FinishedSoakSlice {
     /// VMs of a lab that had only some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vms: Option<usize>,
+    /// True for a lab that backed up its VMs every minute.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups: bool,
     /// Duration.
     pub seconds: u64,
     /// Machine that it ran on.
@@ -139,7 +142,8 @@ impl FinishedSoakSlice {
         };
         let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
         let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
-        format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
+        let backups = if self.backups { " --backups" } else { "" };
+        format!("deploy/chaos --seed {} --for {}m{nodes}{vms}{backups}", self.from, self.seconds.div_ceil(60))
     }
 
     /// The name of a rule that it broke, such as `protocol-10123`.
@@ -229,7 +233,7 @@ mod tests {
         assert_eq!(slice(Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
         assert_eq!(slice(Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
         assert_eq!(slice(Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
-        let small = FinishedSoakSlice { vms: Some(2), ..slice(Lab(3), 5) };
-        assert_eq!(small.replay_command(), "deploy/chaos --seed 5 --for 2m --vms 2");
+        let small = FinishedSoakSlice { vms: Some(2), backups: true, ..slice(Lab(3), 5) };
+        assert_eq!(small.replay_command(), "deploy/chaos --seed 5 --for 2m --vms 2 --backups");
     }
 }

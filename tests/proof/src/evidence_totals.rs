@@ -147,6 +147,7 @@ pub(crate) mod tests {
             seeds: if work.is_lab() { 1 } else { 100 },
             seconds: 120,
             vms: None,
+            backups: false,
             machine: SoakTestHostInfo { cores: 2, memory_gib: 24, kvm: work.is_lab().then_some(false) },
             faults: [("crash".to_owned(), hits), ("cut".to_owned(), FaultHits::default())].into(),
             milestones: if work.is_lab() { BTreeMap::new() } else { [("rare-moment".to_owned(), 2)].into() },

@@ -46,14 +46,17 @@ struct SoakTestCli {
     /// VMs of each lab, if fewer than all five.
     #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::from(PROTECTED_GUESTS as u64..=GUESTS.len() as u64))]
     vms: Option<usize>,
+    /// Back up a lab's VMs every minute, and in the end restore and check every backup.
+    #[arg(long)]
+    backups: bool,
     /// Temporary directory for a lab's pools.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     at: PathBuf,
     /// Write docs/proof.md, and run nothing.
-    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "at"])]
+    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "at"])]
     write: bool,
     /// Mark a violation as fixed, by its name in docs/proof.md, and run nothing.
-    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "at", "write"])]
+    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "at", "write"])]
     fixed: Option<String>,
     /// Its regression test.
     #[arg(long, value_name = "NAME", requires = "fixed")]
@@ -113,7 +116,8 @@ async fn prove(cli: &SoakTestCli, root: PathBuf, files: &EvidenceFilePaths) -> R
     let programs = env::current_exe().context("cannot determine the path of this program")?;
     let programs = programs.parent().context("this program's path has no parent directory")?.to_owned();
     let (commit, machine) = (provenance::commit(&root)?, provenance::machine()?);
-    let runner = SoakSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
+    let SoakTestCli { vms, backups, .. } = *cli;
+    let runner = SoakSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms, backups };
     let mut signals = SignalForwarder::listen().context("cannot install signal handlers")?;
     let mut schedule = SoakTestRotation { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
     let (started, mut worst) = (Instant::now(), ChaosVerdict::Pass);

@@ -41,6 +41,8 @@ pub struct SoakSliceRunner {
     pub machine: SoakTestHostInfo,
     /// VMs of each lab, if not all.
     pub vms: Option<usize>,
+    /// True if labs back up their VMs every minute.
+    pub backups: bool,
 }
 
 /// The outcome of a slice.
@@ -91,6 +93,7 @@ impl SoakSliceRunner {
             from: seed,
             seeds: 1,
             vms: self.vms.filter(|_| work.is_lab()),
+            backups: self.backups && work.is_lab(),
             seconds: 0,
             machine: SoakTestHostInfo { kvm: work.is_lab().then(kvm_usable), ..self.machine },
             faults: BTreeMap::new(),
@@ -140,8 +143,9 @@ impl SoakSliceRunner {
         let out = pollux_chaos::output::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
         let (seed_arg, nodes_arg, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
         let mut command = Command::new(self.programs.join("pollux-chaos-run"));
-        command.args(["--seed", &seed_arg, "--nodes", &nodes_arg, "--for", &time]);
-        command.args(self.vms.map(|vms| format!("--vms={vms}")));
+        // The guests are varied as in `deploy/chaos`, which replays the slice.
+        command.args(["--varied", "--seed", &seed_arg, "--nodes", &nodes_arg, "--for", &time]);
+        command.args(self.vms.map(|vms| format!("--vms={vms}"))).args(self.backups.then_some("--backups"));
         command.arg("--guest").arg(self.root.join("deploy/guest/out")).arg("--at").arg(&self.pools);
         command.arg("--keep").arg(&out).current_dir(&self.root).stdin(Stdio::null()).process_group(0);
         let mut child = command.spawn().context("cannot start pollux-chaos-run")?;
