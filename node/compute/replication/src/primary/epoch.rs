@@ -38,8 +38,8 @@ use crate::{
     page_stream::{BUSY_BYTES, with_stall_timeout},
 };
 
-/// The test that skips a page applies to epochs of more pages than this.
-const SKIP_PAGE_THRESHOLD: u64 = 1_000;
+/// The test that skips a page applies to epochs of more pages than this. An emulated guest on a busy host must reach it.
+const SKIP_PAGE_THRESHOLD: u64 = 250;
 /// Maximum number of pages buffered during the pause. With more, the guest stays paused until they are sent.
 pub(super) const BUFFER_PAGES_MAX: u64 = 65_536;
 /// Up to this many pages are sent during the pause. A larger set must arrive before the device state is sent.
