@@ -100,6 +100,7 @@ impl Consensus {
             | Command::Notify(_)
             | Command::Backup(_)
             | Command::RecycleBin(_)
+            | Command::Image(_)
             | Command::ChangeSettings { .. }
             | Command::SetRack { .. }
             | Command::SetLink { .. }

@@ -156,7 +156,15 @@ impl QuicRaftTestCluster {
 
     fn proposal(&mut self, by: u64, command: Command) -> Proposal {
         self.proposals += 1;
-        Proposal { user: None, trigger: None, id: OpId(self.proposals.to_be_bytes()), by: NodeId(by), at: 1, command }
+        Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: OpId(self.proposals.to_be_bytes()),
+            by: NodeId(by),
+            at: 1,
+            command,
+        }
     }
 
     async fn propose(&mut self, by: usize, command: Command) -> ApplyOutcome {

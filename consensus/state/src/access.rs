@@ -1,34 +1,11 @@
 //! Users with remote access to the cluster. Access through a daemon's local socket needs no user.
 
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 
 use serde::{Deserialize, Serialize};
 
-use crate::UnixMs;
-
-/// The rights of a user. Each role has those of the ones before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum AccessRole {
-    /// Read-only, without access to guest contents.
-    Viewer,
-    /// Operates and uses VMs.
-    Operator,
-    /// Everything.
-    Admin,
-}
-
-impl AccessRole {
-    /// Its name.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
+pub use crate::access_role::AccessRole;
+use crate::{UnixMs, access_scope::AccessScope, collections::Table, single_sign_on::SingleSignOn};
 
 /// A person or a program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +16,29 @@ pub struct User {
     pub key: [u8; 32],
     /// The time at which they got that key.
     pub since: UnixMs,
+    /// The VMs and networks to which their role is limited.
+    #[serde(default, skip_serializing_if = "AccessScope::is_unlimited")]
+    pub scope: AccessScope,
+    /// Their permanent ID at the OpenID provider, if they sign in there. Nobody knows the key of such a user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+}
+
+impl User {
+    /// True for an admin without limits.
+    #[must_use]
+    pub fn is_cluster_admin(&self) -> bool {
+        self.role == AccessRole::Admin && self.scope.is_unlimited()
+    }
+}
+
+/// A browser's session, which all nodes accept. It ends early with the key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    /// The [`User::key`] for which it stands.
+    pub key: [u8; 32],
+    /// The time at which it ends.
+    pub expires: UnixMs,
 }
 
 /// All users, and the CA certificate with which they verify the cluster.
@@ -48,6 +48,12 @@ pub struct AccessControl {
     pub users: BTreeMap<String, User>,
     /// The certificate of the CA for the nodes' HTTPS APIs, as DER. Empty: none yet.
     pub authority: Vec<u8>,
+    /// By the SHA-256 of their cookie; at most [`crate::limits::SESSIONS_MAX`].
+    #[serde(default, skip_serializing_if = "Table::is_empty")]
+    pub sessions: Table<[u8; 32], Session>,
+    /// Sign-in through an OpenID provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub single_sign_on: Option<Box<SingleSignOn>>,
 }
 
 impl AccessControl {

@@ -20,6 +20,7 @@ mod follow_ups;
 mod generation_ids;
 mod ha_restart;
 mod hotplug;
+mod images;
 mod jobs;
 mod lockstep_pairs;
 pub mod lookup;
@@ -39,7 +40,9 @@ mod reconfigure;
 mod recycle_bin;
 mod replicas;
 mod restores;
+mod scope_enforcement;
 mod settings;
+mod sign_in;
 mod storage_migrations;
 mod takeover_disk_rewinds;
 mod vms;
@@ -72,6 +75,7 @@ use crate::{
     feature_level::HEALING_SINCE,
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
+    image::Images,
     job::NodeJob,
     limits::{ClusterLimits, NAME_MAX, OPERATIONS_MAX, TRIGGER_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
@@ -159,6 +163,9 @@ pub struct ClusterState {
     /// Deleted VMs and volumes that can still be undeleted.
     #[serde(default, skip_serializing_if = "RecycleBin::is_empty")]
     pub recycle_bin: RecycleBin,
+    /// Cloud images, ISOs and templates.
+    #[serde(default, skip_serializing_if = "Images::is_empty")]
+    pub images: Images,
     #[serde(skip)]
     #[doc(hidden)]
     pub last_follow_ups: follow_ups::LastFollowUps,
@@ -215,6 +222,7 @@ pub struct ApplySafetyChecks {
     one_fault: bool,
     await_rebuild: bool,
     one_run_per_due_time: bool,
+    enforce_scopes: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
     pub(crate) pools_level: u32,
 }
@@ -232,6 +240,7 @@ impl Default for ApplySafetyChecks {
             one_fault: true,
             await_rebuild: true,
             one_run_per_due_time: true,
+            enforce_scopes: true,
             pools_level: 0,
         }
     }
@@ -297,6 +306,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_due_time_check() -> Self {
         Self { one_run_per_due_time: false, ..Self::default() }
+    }
+
+    /// The limits of a user's role do not apply to their proposals.
+    #[must_use]
+    pub fn without_scope_check() -> Self {
+        Self { enforce_scopes: false, ..Self::default() }
     }
 
     /// A failed migration also removes the new replicas of other operations.
@@ -427,10 +442,15 @@ impl EventSubject {
 
 impl LogEntryApplier<'_> {
     fn execute(&mut self) -> ApplyResult {
-        let proposal = self.proposal;
         self.check_proposer()?;
-        self.state.check_level(self.rules, &proposal.command)?;
-        let outcome = match &proposal.command {
+        self.state.check_level(self.rules, &self.proposal.command)?;
+        let outcome = self.apply_within_scope(Self::apply_command)?;
+        self.follow_up();
+        Ok(outcome)
+    }
+
+    fn apply_command(&mut self) -> ApplyResult {
+        match &self.proposal.command {
             Command::Vm(command) => self.apply_vm_command(command),
             Command::Volume(command) => self.apply_volume_command(command),
             Command::Chaos(command) => self.apply_chaos_command(command),
@@ -438,6 +458,7 @@ impl LogEntryApplier<'_> {
             Command::Notify(command) => self.apply_notify_command(command),
             Command::Backup(command) => self.apply_backup_command(command),
             Command::RecycleBin(command) => self.apply_recycle_bin_command(command),
+            Command::Image(command) => self.apply_image_command(command),
             Command::Found { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
@@ -469,9 +490,7 @@ impl LogEntryApplier<'_> {
             Command::EndJob { job, failure } => self.end_job(*job, failure.as_deref()),
             Command::BeginBalance {} => self.begin_balance(),
             Command::EndBalance { op } => self.end_balance(*op, OperationResult::Balanced),
-        }?;
-        self.follow_up();
-        Ok(outcome)
+        }
     }
 
     fn apply_vm_command(&mut self, command: &VmCommand) -> ApplyResult {
@@ -518,6 +537,7 @@ impl LogEntryApplier<'_> {
                 self.delete_volume(*volume, *expect).inspect(|_| self.purge_vms_with(&[*volume].into()))
             }
             VolumeCommand::GrowVolume { volume, size } => self.grow_volume(*volume, *size),
+            VolumeCommand::AnnotateVolume { volume, change } => self.annotate_volume(*volume, change),
             VolumeCommand::SetSerial { volume, serial } => self.set_serial(*volume, serial),
             VolumeCommand::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             VolumeCommand::Snapshot { volume, expect, label, sources, moment } => {

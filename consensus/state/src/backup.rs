@@ -117,6 +117,9 @@ pub struct BackupJobSettings {
     pub paused: bool,
     /// The time after which an unfinished backup is reported, in milliseconds.
     pub overdue_after_ms: u64,
+    /// As [`crate::annotations::Annotations::managed_by`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub managed_by: String,
 }
 
 /// The VMs of a job.

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod chaos;
 mod flat_serde;
+mod image;
 mod notify;
 mod recycle_bin;
 mod vm;
@@ -15,9 +16,10 @@ use core::{mem, net::SocketAddr};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    access::AccessCommand,
+    access::{AccessCommand, ProviderIdentity},
     backup::BackupCommand,
     chaos::ChaosCommand,
+    image::ImageCommand,
     notify::NotifyCommand,
     recycle_bin::RecycleBinCommand,
     vm::VmCommand,
@@ -49,6 +51,9 @@ pub struct Proposal {
     /// The remote user who requested it, as authenticated by the proposer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The limits of that user, as the proposer knew them. They apply if the user no longer exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<alloc::boxed::Box<crate::access_scope::AccessScope>>,
     /// The reason why the cluster proposes it without a user. The operation that it starts keeps this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trigger: Option<String>,
@@ -82,6 +87,9 @@ pub enum Command {
     /// Deleted VMs and volumes.
     #[serde(skip)]
     RecycleBin(RecycleBinCommand),
+    /// Images.
+    #[serde(skip)]
+    Image(ImageCommand),
     /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
     Found {
         /// The cluster's identity.
@@ -337,6 +345,7 @@ impl Command {
     #[must_use]
     pub fn expected_volume_generation(&self) -> Option<(VolumeId, Generation)> {
         if let Self::RecycleBin(RecycleBinCommand::RecycleVolume { volume, expect: generation })
+        | Self::Image(ImageCommand::CacheImage { volume, expect: generation, .. })
         | Self::Backup(BackupCommand::RecordRestored { volume, generation, .. }) = self
         {
             return Some((*volume, *generation));
@@ -354,6 +363,7 @@ impl Command {
             (Self::Access(one), Self::Access(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Notify(one), Self::Notify(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Backup(one), Self::Backup(two)) => mem::discriminant(one) == mem::discriminant(two),
+            (Self::Image(one), Self::Image(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::RecycleBin(one), Self::RecycleBin(two)) => mem::discriminant(one) == mem::discriminant(two),
             (one, two) => mem::discriminant(one) == mem::discriminant(two),
         }
@@ -427,6 +437,12 @@ impl From<NotifyCommand> for Command {
 impl From<BackupCommand> for Command {
     fn from(command: BackupCommand) -> Self {
         Self::Backup(command)
+    }
+}
+
+impl From<ImageCommand> for Command {
+    fn from(command: ImageCommand) -> Self {
+        Self::Image(command)
     }
 }
 

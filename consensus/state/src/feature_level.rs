@@ -102,6 +102,14 @@ pub const LARGE_GUESTS_SINCE: u32 = 7;
 pub const STATUS_BATCHES_SINCE: u32 = 7;
 /// The level from which there are backups, and deleted VMs and volumes can be undeleted.
 pub const BACKUPS_SINCE: u32 = 7;
+/// The level from which VMs have SATA disks and e1000e NICs, and keep the UUID with which they are created.
+pub const IMPORTS_SINCE: u32 = 7;
+/// The level from which VMs have tags and notes.
+pub const TAGS_SINCE: u32 = 7;
+/// The level from which there are images.
+pub const IMAGES_SINCE: u32 = 7;
+/// Roles with limits, single sign-on, and sessions that all nodes accept.
+pub const TEAMS_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -110,7 +118,9 @@ impl Command {
         match self {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
-            Self::Access(_) => USERS_SINCE,
+            Self::Access(command) => command.level(),
+            Self::Image(_) => IMAGES_SINCE,
+            Self::Volume(VolumeCommand::AnnotateVolume { .. }) => TAGS_SINCE,
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
@@ -159,6 +169,12 @@ impl Command {
                     || spec.max_memory_mib.is_some() =>
             {
                 LARGE_GUESTS_SINCE
+            }
+            Self::CreateVm { spec, .. } if spec.annotations.is_some() => TAGS_SINCE,
+            Self::CreateVm { spec, .. }
+                if spec.sata_disks > 0 || spec.nics.iter().any(|nic| !nic.model.is_virtio()) =>
+            {
+                IMPORTS_SINCE
             }
             Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
             Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,

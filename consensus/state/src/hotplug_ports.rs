@@ -43,9 +43,10 @@ impl VmSpec {
     }
 
     /// The same VM with a port for each device, if it has ports. Devices keep theirs; new ones get the lowest free
-    /// ones in their order.
+    /// ones in their order. It has no more SATA disks than disks.
     #[must_use]
     pub fn assign_ports(mut self) -> Self {
+        self.sata_disks = self.sata_disks.min(u8::try_from(self.data_disks().count()).unwrap_or(u8::MAX));
         let disks = self.disks.iter().filter(|disk| disk.role == DiskRole::Data).map(|disk| disk.volume);
         if let Some(ports) = &mut self.ports {
             assign(&mut ports.disks, disks);

@@ -1,22 +1,32 @@
 //! Replaces IDs with names in messages. Many components know only IDs, such as `node-3`, but users know names.
 
-use alloc::string::String;
+use alloc::{collections::BTreeSet, string::String};
 
 use crate::{
     ClusterState,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
 };
 
+/// True if the reader may know of a VM or a volume with these tags.
+type IsVisible<'a> = &'a dyn Fn(&BTreeSet<String>) -> bool;
 /// Finds the name of the object with this number.
-type NameLookup = fn(&ClusterState, u64) -> Option<String>;
+type NameLookup = fn(&ClusterState, u64, IsVisible<'_>) -> Option<String>;
 
 /// The display prefix and lookup for each kind of ID.
 const KINDS: [(&str, NameLookup); 5] = [
-    ("node-", |state, id| state.name_of(NodeId(id)).map(String::from)),
-    ("vm-", |state, id| state.vms.get(&VmId(id)).map(|vm| vm.spec.name.clone())),
-    ("pool-", |state, id| state.pools.get(&PoolId(id)).map(|pool| state.pool_location(pool.id))),
-    ("volume-", |state, id| state.volumes.get(&VolumeId(id)).map(|volume| volume.name.clone())),
-    ("replica-", |state, id| {
+    ("node-", |state, id, _| state.name_of(NodeId(id)).map(String::from)),
+    ("vm-", |state, id, is_visible| {
+        state.vms.get(&VmId(id)).filter(|vm| is_visible(&vm.spec.annotations().tags)).map(|vm| vm.spec.name.clone())
+    }),
+    ("pool-", |state, id, _| state.pools.get(&PoolId(id)).map(|pool| state.pool_location(pool.id))),
+    ("volume-", |state, id, is_visible| {
+        state
+            .volumes
+            .get(&VolumeId(id))
+            .filter(|volume| is_visible(state.tags_of(volume)))
+            .map(|volume| volume.name.clone())
+    }),
+    ("replica-", |state, id, _| {
         let replica = state.volume_of_replica(ReplicaId(id))?.replicas.get(&ReplicaId(id))?;
         Some(state.pool_location(replica.pool))
     }),
@@ -27,9 +37,15 @@ impl ClusterState {
     /// of a path or a longer word, or itself the name of an object.
     #[must_use]
     pub fn resolve_ids(&self, text: &str) -> String {
+        self.resolve_visible_ids(text, &|_| true)
+    }
+
+    /// The same, but leaves the IDs of VMs and volumes whose tags are not visible.
+    #[must_use]
+    pub fn resolve_visible_ids(&self, text: &str, is_visible: IsVisible<'_>) -> String {
         let (mut resolved, mut rest, mut within) = (String::new(), text, false);
         while let Some(letter) = rest.chars().next() {
-            let found = if within { None } else { self.id_at(rest) };
+            let found = if within { None } else { self.id_at(rest, is_visible) };
             let bytes = match found {
                 Some((bytes, name)) => {
                     resolved.push_str(&name);
@@ -47,7 +63,7 @@ impl ClusterState {
     }
 
     /// The length of the id with which `text` begins, and the name of its object.
-    fn id_at(&self, text: &str) -> Option<(usize, String)> {
+    fn id_at(&self, text: &str, is_visible: IsVisible<'_>) -> Option<(usize, String)> {
         let (prefix, name) = KINDS.into_iter().find(|(prefix, _)| text.starts_with(*prefix))?;
         let length = prefix.len() + digits(&text[prefix.len()..]);
         let mut after = text[length..].chars();
@@ -60,7 +76,7 @@ impl ClusterState {
         if continues || self.is_name_in_use(&text[..length]) {
             return None;
         }
-        let name = name(self, text[prefix.len()..length].parse().ok()?)?;
+        let name = name(self, text[prefix.len()..length].parse().ok()?, is_visible)?;
         // The incarnation, as in `node-3/i7`, means nothing to users.
         let incarnation = text[length..].strip_prefix("/i").map(digits).filter(|digits| *digits > 0);
         Some((length + incarnation.map_or(0, |digits| "/i".len() + digits), name))

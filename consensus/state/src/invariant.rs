@@ -6,6 +6,7 @@
 
 mod backups;
 mod chaos_transitions;
+mod images;
 mod snapshot_transitions;
 mod state_checks;
 mod transitions;

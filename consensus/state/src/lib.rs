@@ -31,11 +31,15 @@ extern crate alloc;
 extern crate std;
 
 pub mod access;
+mod access_role;
+pub mod access_scope;
+pub mod annotations;
 pub mod apply;
 pub mod backup;
 pub mod chaos;
 pub mod collections;
 pub mod command;
+mod emulated_devices;
 pub mod event;
 pub mod failover_history;
 pub mod failure_detector;
@@ -45,6 +49,8 @@ mod healing_suspension;
 pub mod hot_add;
 pub mod hotplug_ports;
 mod id_names;
+pub mod image;
+pub mod invalid_setting;
 pub mod invariant;
 pub mod job;
 pub mod limits;
@@ -57,6 +63,7 @@ pub mod rebuild;
 pub mod recycle_bin;
 mod refusal;
 pub mod settings;
+pub mod single_sign_on;
 pub mod smbios_uuid;
 pub mod text_sanitizing;
 pub mod unprotected_time;
@@ -76,8 +83,8 @@ pub use apply::{
     changes, quorum_recovery::QuorumRecovery,
 };
 pub use command::{
-    AccessCommand, AppliedEntry, ApplyOutcome, BackupCommand, ChaosCommand, Command, JoinTokenRefusal, NotifyCommand,
-    Proposal, RecycleBinCommand, Refusal, VmCommand, VolumeCommand,
+    AccessCommand, AppliedEntry, ApplyOutcome, BackupCommand, ChaosCommand, Command, ImageCommand, JoinTokenRefusal,
+    NotifyCommand, Proposal, ProviderIdentity, RecycleBinCommand, Refusal, VmCommand, VolumeCommand,
 };
 pub use pollux_wire::{frozen_reason_texts, id};
 

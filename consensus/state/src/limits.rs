@@ -163,8 +163,25 @@ pub const EXTRA_HOST_INFO_MAX: usize = 16;
 
 /// Users of a cluster.
 pub const USERS_MAX: usize = 250;
+/// Tags, and networks, to which a user or a group is limited.
+pub const SCOPE_ITEMS_MAX: usize = 16;
+/// Browser sessions of all users. Beyond this, the oldest ends.
+pub const SESSIONS_MAX: usize = 1024;
+/// Browser sessions of one user.
+pub const SESSIONS_PER_USER_MAX: usize = 16;
+/// Groups of the OpenID provider that have a role.
+pub const GROUPS_MAX: usize = 64;
+/// Bytes of a setting of the OpenID provider, and of a name or an ID that it issues.
+pub const OIDC_TEXT_MAX: usize = 255;
+/// Bytes of the OpenID provider's CA certificates, as PEM.
+pub const OIDC_CERTIFICATES_MAX: usize = 8192;
 /// Length of a certificate, in bytes.
 pub const CERTIFICATE_MAX: usize = 1024;
+
+/// Tags of one VM, volume or user.
+pub const TAGS_MAX: usize = 16;
+/// Length of the notes on a VM or an image, in bytes.
+pub const NOTES_MAX: usize = 2048;
 
 /// Labels of a node, and VMs, nodes or labels in each kind of affinity rule.
 pub const AFFINITY_ENTRIES_MAX: usize = 8;
@@ -216,6 +233,11 @@ pub const RESTORES_MAX: usize = 1024;
 pub const RESTORE_UNITS_MAX: u64 = 65_536;
 /// Time for which a deleted VM or volume can be undeleted, in milliseconds.
 pub const UNDELETE_MS: u64 = 86_400_000;
+
+/// Images.
+pub const IMAGES_MAX: usize = 256;
+/// Cached copies of their volumes, in all pools together.
+pub const CACHED_IMAGES_MAX: usize = 16_384;
 
 /// Notification channels.
 pub const CHANNELS_MAX: usize = 8;

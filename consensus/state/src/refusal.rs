@@ -8,6 +8,7 @@ use crate::{
     backup::BackupTaskId,
     chaos::FaultRefusal,
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId},
+    invalid_setting::InvalidSetting,
     text_sanitizing::sanitize,
     vm::{Vm, VmOwnershipPhase},
     volume::Volume,
@@ -31,9 +32,15 @@ pub enum Refusal {
     /// No such user.
     #[error("there is no user {0}; see `pollux user list`")]
     NoSuchUser(String),
+    /// The role of the proposal's user, or its limits, do not allow it.
+    #[error("{0}")]
+    Forbidden(String),
     /// There is no notification channel of this name.
     #[error("there is no notification channel {0}")]
     NoSuchChannel(String),
+    /// No such image.
+    #[error("there is no image called {0}")]
+    NoSuchImage(String),
     /// The name is taken.
     #[error("the name {0} is taken; choose another")]
     NameTaken(String),
@@ -274,6 +281,12 @@ pub enum JoinTokenRefusal {
     /// It has expired.
     #[error("it has expired")]
     Expired,
+}
+
+impl From<InvalidSetting> for Refusal {
+    fn from(InvalidSetting(setting, why): InvalidSetting) -> Self {
+        Self::invalid(setting, why)
+    }
 }
 
 impl Refusal {

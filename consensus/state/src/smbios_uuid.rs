@@ -28,6 +28,23 @@ impl SmbiosUuid {
     }
 }
 
+/// The text is not a UUID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("it is not a UUID such as 7d444840-9dc0-41d1-b245-5ffdce74fad2")]
+pub struct InvalidUuid;
+
+impl core::str::FromStr for SmbiosUuid {
+    type Err = InvalidUuid;
+
+    fn from_str(text: &str) -> Result<Self, InvalidUuid> {
+        let digits = text.replace('-', "");
+        if !text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) || !digits.bytes().all(|it| it.is_ascii_hexdigit()) {
+            return Err(InvalidUuid);
+        }
+        u128::from_str_radix(&digits, 16).map(|number| Self(number.to_be_bytes())).map_err(|_| InvalidUuid)
+    }
+}
+
 impl fmt::Display for SmbiosUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, byte) in self.0.iter().enumerate() {

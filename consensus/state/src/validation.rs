@@ -35,6 +35,7 @@ impl VmSpec {
             return Err(invalid("vcpus", format!("{}; give {} to {}", self.vcpus, VCPUS.start(), VCPUS.end())));
         }
         self.check_limits()?;
+        self.annotations().validate()?;
         self.check_maximums()?;
         self.check_boot()?;
         if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
@@ -60,6 +61,9 @@ impl VmSpec {
             return Err(invalid("disks", why));
         }
         self.check_data_disk_count()?;
+        if usize::from(self.sata_disks) > self.data_disks().count() {
+            return Err(invalid("sata-disks", format!("{}; the VM has fewer disks", self.sata_disks)));
+        }
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().take(index).any(|other| other.volume == disk.volume) {
                 return Err(invalid("disks", format!("{} is listed twice; give it once", disk.volume)));

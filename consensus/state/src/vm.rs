@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     UnixMs,
+    annotations::{AnnotationChange, Annotations},
     failure_detector::DOWN_AFTER_MS,
     hot_add::{DimmSlots, VmSize},
     hotplug_ports::HotplugPortAssignments,
@@ -19,8 +20,8 @@ use crate::{
     vm_limits::VmLimits,
 };
 
-/// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority`, `limits` and hotplugged
-/// devices, vCPUs and memory change; other changes wait in [`Vm::next`].
+/// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority`, `limits`,
+/// `annotations` and hotplugged devices, vCPUs and memory change; other changes wait in [`Vm::next`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// Unique in the cluster: 1 to 40 of `a-z 0-9 -`, starting with a letter.
@@ -55,8 +56,7 @@ pub struct VmSpec {
     /// ports; changing that renames the NICs in the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<Box<HotplugPortAssignments>>,
-    /// The UUID of its machine, from its first start on. `None` for VMs that run since before there were UUIDs: they get
-    /// theirs at their next start.
+    /// The UUID of its machine. A VM that was neither imported nor restored gets one at its next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<SmbiosUuid>,
     /// Reaction to a guest that hangs. The VM has watchdog devices for that from its next start on.
@@ -89,6 +89,16 @@ pub struct VmSpec {
     /// The memory to which it can grow while it runs, in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_memory_mib: Option<u64>,
+    /// This many of its first disks are SATA disks. The others are virtio.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub sata_disks: u8,
+    /// Its tags and notes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<Box<Annotations>>,
+}
+
+fn is_zero(count: &u8) -> bool {
+    *count == 0
 }
 
 /// The action when a guest's watchdog expires.
@@ -221,6 +231,12 @@ pub struct VmSpecChange {
     /// As [`VmSpec::max_memory_mib`]; 0 removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_memory_mib: Option<u64>,
+    /// As [`VmSpec::sata_disks`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sata_disks: Option<u8>,
+    /// Changes to [`VmSpec::annotations`]. They take effect immediately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<Box<AnnotationChange>>,
     /// Changes to [`VmSpec::limits`]. They take effect immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Box<VmLimits>>,
@@ -315,6 +331,12 @@ impl VmSpec {
         self.limits.as_deref().copied().unwrap_or_default()
     }
 
+    /// Its tags and notes.
+    #[must_use]
+    pub fn annotations(&self) -> &Annotations {
+        Annotations::or_none(self.annotations.as_deref())
+    }
+
     /// This specification with the changes applied.
     #[must_use]
     pub fn with_change(&self, change: VmSpecChange) -> Self {
@@ -341,6 +363,8 @@ impl VmSpec {
             limits,
             max_vcpus,
             max_memory_mib,
+            sata_disks,
+            annotations,
             placement: _,
             protection: _,
             expect: _,
@@ -375,6 +399,8 @@ impl VmSpec {
             limits: self.limits().with_change(*limits.unwrap_or_default()).boxed(),
             max_vcpus: max_vcpus.or(self.max_vcpus).filter(|max| *max != 0),
             max_memory_mib: max_memory_mib.or(self.max_memory_mib).filter(|max| *max != 0),
+            sata_disks: sata_disks.unwrap_or(self.sata_disks),
+            annotations: self.annotations().clone().with_change(*annotations.unwrap_or_default()).boxed(),
         };
         with.assign_ports()
     }
@@ -410,7 +436,26 @@ impl VmSpec {
     }
 }
 
-/// One virtio NIC.
+/// The device that a guest sees as its NIC.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NicModel {
+    /// virtio-net.
+    #[default]
+    Virtio,
+    /// Intel 82574L, for guests without virtio drivers.
+    E1000e,
+}
+
+impl NicModel {
+    /// True for the default.
+    #[must_use]
+    pub const fn is_virtio(&self) -> bool {
+        matches!(self, Self::Virtio)
+    }
+}
+
+/// One NIC.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     /// Stays the same for the life of the VM.
@@ -429,13 +474,16 @@ pub struct Nic {
     /// It is on no bridge, as in a restore test, so another VM may have the same address.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub disconnected: bool,
+    /// Its device model.
+    #[serde(default, skip_serializing_if = "NicModel::is_virtio")]
+    pub model: NicModel,
 }
 
 impl Nic {
     /// A NIC that leaves its VLAN to the bridge.
     #[must_use]
     pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
-        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default(), disconnected: false }
+        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default(), disconnected: false, model: NicModel::Virtio }
     }
 
     /// True if it needs a bridge that filters VLANs.

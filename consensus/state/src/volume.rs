@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ClusterState, UnixMs,
+    annotations::Annotations,
     id::{Generation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::VOLUME_BLOCK_BYTES,
     operation::ReplicaCopyReport,
@@ -96,6 +97,12 @@ pub struct Volume {
     /// Present while its data is arriving from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<VolumeRestore>>,
+    /// Its own tags count only while no VM has it: see [`ClusterState::tags_of`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<Box<Annotations>>,
+    /// The image that it belongs to. It is then read-only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 fn is_zero(count: &u8) -> bool {
@@ -259,6 +266,12 @@ impl Volume {
         self.serial.clone().unwrap_or_else(|| alloc::format!("{}", self.id))
     }
 
+    /// Its own tags, and the site that manages it.
+    #[must_use]
+    pub fn annotations(&self) -> &Annotations {
+        Annotations::or_none(self.annotations.as_deref())
+    }
+
     /// The only replica from which the volume may start, while others in the set have writes that were undone there.
     #[must_use]
     pub fn rewound_replica(&self) -> Option<ReplicaId> {
@@ -355,6 +368,24 @@ impl ClusterState {
     pub fn writer(&self, volume: &Volume) -> Option<Owner> {
         let user = volume.user.and_then(|vm| self.vms.get(&vm));
         user.and_then(|vm| vm.phase.owner()).or(volume.holder.map(|hold| hold.owner))
+    }
+
+    /// The replica or cached copy from which an image's `volume` can be cloned in `pool`.
+    #[must_use]
+    pub fn clone_source_in(&self, volume: &Volume, pool: PoolId) -> Option<ReplicaId> {
+        let own = volume.replicas.iter().find(|(id, it)| {
+            it.pool == pool && it.is_healthy() && volume.set.contains(id) && !volume.mismatched.contains(id)
+        });
+        let cached = || self.images.cached.iter().find(|(_, it)| (it.of, it.pool) == (volume.id, pool));
+        own.map(|(id, _)| *id).or_else(|| cached().map(|(id, _)| *id))
+    }
+
+    /// The tags of a volume: those of its VM, or else its own. A snapshot has those of its volume.
+    #[must_use]
+    pub fn tags_of<'a>(&'a self, volume: &'a Volume) -> &'a BTreeSet<String> {
+        let volume = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.of)).unwrap_or(volume);
+        let vm = volume.user.and_then(|vm| self.vms.get(&vm));
+        &vm.map_or(volume.annotations(), |vm| vm.spec.annotations()).tags
     }
 
     /// The reason why a volume cannot be written yet; `None`: all replicas of its set are created, or there is no such

@@ -24,6 +24,7 @@ fn a_bridge_that_does_not_filter_is_refused_and_left_as_it_is() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn nics_stay_in_their_vlans_on_debians_kernel() {
     // The guest runs this very test, and is the only place where the program has this name.
     let program = std::env::current_exe().unwrap();
@@ -39,7 +40,7 @@ fn nics_stay_in_their_vlans_on_debians_kernel() {
         return in_namespace(an_uplink_must_carry_the_vlans);
     }
     let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
-    let ran = guest.arg(program).args(["on_debians_kernel", "--nocapture"]).output().unwrap();
+    let ran = guest.arg(program).args(["on_debians_kernel", "--ignored", "--nocapture"]).output().unwrap();
     let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
     assert!(ran.status.success() && output.contains("1 passed"), "{output}");
 }

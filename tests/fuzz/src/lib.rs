@@ -25,6 +25,7 @@ macro_rules! for_each_target {
             qmp_lines,
             replica_log,
             replica_session,
+            vm_descriptions,
             vm_files,
         }
     };

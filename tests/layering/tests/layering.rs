@@ -13,6 +13,7 @@ state: wire
 raft: link state wire
 api:
 auth: wire
+oidc:
 display: api
 web: api display http
 http: api auth
@@ -23,6 +24,8 @@ disk:
 cloud-init: wire
 vnc:
 image: disk
+vm-source: image
+provision: api auth http image vm-source wire
 repository:
 volume: disk link mirror wire
 backup: cgroup disk mirror repository state volume wire
@@ -37,11 +40,11 @@ pools: agent disk failpoints link mirror raft replication state volume wire
 healing: state
 leader: healing raft state wire
 notify: api state
-daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify pools qemu raft replication state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc pools qemu raft replication state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire
-cli: api auth chaos cloud-init display http lab link state state-dir vnc wire
+cli: api auth chaos cloud-init display http lab link provision state state-dir vm-source vnc wire
 pollux: api cli daemon state-dir web wire
 ";
 

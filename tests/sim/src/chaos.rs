@@ -238,7 +238,15 @@ impl ChaosSimWorld {
     }
 
     fn proposal(&self, by: usize, id: OpId, command: Command) -> Proposal {
-        Proposal { user: None, trigger: None, id, by: node_id(by), at: self.now + self.nodes[by].skew_ms, command }
+        Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id,
+            by: node_id(by),
+            at: self.now + self.nodes[by].skew_ms,
+            command,
+        }
     }
 
     fn propose(&mut self, by: usize, command: ChaosCommand) -> OpId {

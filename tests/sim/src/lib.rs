@@ -63,6 +63,8 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         max_vcpus: None,
         max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
+        annotations: None,
+        sata_disks: 0,
     }
 }
 

@@ -157,6 +157,8 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         mismatched: Default::default(),
         restore: None,
         snapshot: None,
+        annotations: None,
+        image: None,
     }
 }
 

@@ -39,6 +39,18 @@ pub fn debian_disk(at: &Path, cmdline: &str) {
     assert_succeeds(Command::new(repository().join("deploy/guest-debian")).arg(at).args(["--append", cmdline]));
 }
 
+/// Like [`debian_disk`], for UEFI and without virtio drivers.
+///
+/// # Panics
+/// If that fails.
+pub fn debian_disk_without_virtio(at: &Path, cmdline: &str) {
+    assert_succeeds(Command::new(repository().join("deploy/guest-debian")).arg(at).args([
+        "--no-virtio",
+        "--append",
+        cmdline,
+    ]));
+}
+
 /// Writes a raw UEFI boot disk of the small guest to `at`, with extra kernel arguments.
 ///
 /// # Panics

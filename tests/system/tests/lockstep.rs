@@ -48,6 +48,7 @@ fn lockstep_guest_survives_repeated_host_failures() {
 
 /// Safety rule 24. The guest rebinds its disk driver in a loop, and triggers an epoch each time by printing a line.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn disk_works_after_failover_during_driver_setup() {
     const REBIND_LOOP: &str = "cd /sys/bus/virtio/drivers/virtio_blk; disk=$(echo virtio*); \
         (until [ -e /enough ]; do echo $disk > unbind; echo; echo $disk > bind; done; touch /done) > /dev/console 2>&1 &";
@@ -252,6 +253,7 @@ fn console_survives_failover_without_loss(cluster: &TestCluster, owner: &str, se
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_rewind_of_several_volumes_is_finished_after_the_secondary_has_died_too() {
     const NODES: [&str; 2] = ["n1", "n2"];
     let cluster = TestCluster::start(3);

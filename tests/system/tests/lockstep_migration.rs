@@ -37,6 +37,7 @@ fn assert_intact(guest: &TestGuestClient, boot: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guest_stays_protected_through_migrations_and_drains() {
     let cluster = TestCluster::start(4);
     let (guest, boot) = boot_busy_guest(&cluster);

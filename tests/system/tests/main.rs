@@ -1,5 +1,6 @@
 //! The system tests, one topic per file. They share a binary because linking forty takes minutes.
 
+mod automation;
 mod backups;
 mod block_device_pool;
 mod bridges;
@@ -60,6 +61,7 @@ mod upgrade;
 mod vlans;
 mod vm_cgroup;
 mod vm_create;
+mod vm_import;
 mod vm_stop;
 mod volume_resize;
 mod volume_verify;

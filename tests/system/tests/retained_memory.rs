@@ -53,6 +53,7 @@ fn cut(cluster: &TestCluster, link: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_node_that_returns_soon_gets_only_what_has_changed() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);

@@ -81,7 +81,7 @@ fn browser_screen_survives_migration_and_failover() {
     browser.sign_in();
     browser.wait_for_text("3 of 3");
     let command = create_vm(&cluster, &browser);
-    let arguments = " web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0";
+    let arguments = " web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --protect restart --nic br0";
     assert!(command.ends_with(arguments), "{command}");
 
     // A new VM's screen has the keyboard focus.
@@ -277,7 +277,7 @@ fn buttons_create_windows_vm_and_manage_host() {
     browser.open("/hosts/n1");
     let command = submit("Add pool", &[("Name", "more"), ("Path", &pool_dir(&cluster, "n1"))]);
     assert!(command.starts_with("pollux pool add n1:more '/"), "{command}");
-    browser.wait_for("document.getElementById('pool-more')");
+    browser.wait_for("document.getElementById('pool-n1:more')");
     assert_eq!(submit("Drain", &[("Reason", "Ann's <fan>")]), r"pollux node drain n1 --reason 'Ann'\''s <fan>'");
     browser.wait_for_text("Ann's <fan>");
     submit("Undrain", &[]);

@@ -60,6 +60,8 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         max_vcpus: None,
         max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
+        annotations: None,
+        sata_disks: 0,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
     let ApplyOutcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };

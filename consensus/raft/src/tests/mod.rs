@@ -35,7 +35,7 @@ fn id(number: u64) -> OpId {
 }
 
 fn proposal(number: u64, by: NodeId, command: Command) -> Proposal {
-    Proposal { user: None, trigger: None, id: id(number), by, at: 1_000, command }
+    Proposal { user: None, scope: None, trigger: None, id: id(number), by, at: 1_000, command }
 }
 
 fn address(node: u64) -> std::net::SocketAddr {

@@ -4,6 +4,7 @@ use alloc::{format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
+    annotations::Annotations,
     backup::{
         BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId, RepositorySettings,
         VmSelection,
@@ -183,6 +184,7 @@ impl LogEntryApplier<'_> {
 
     fn check_backup_job(&self, settings: &BackupJobSettings) -> Result<(), Refusal> {
         self.writable_repository(settings.repository)?;
+        Annotations { managed_by: settings.managed_by.clone(), ..Annotations::default() }.validate()?;
         let (VmSelection::AllExcept(vms) | VmSelection::Only(vms)) = &settings.vms;
         if vms.len() > BACKUP_JOB_VMS_MAX {
             return Err(Refusal::invalid("vms", format!("a job names at most {BACKUP_JOB_VMS_MAX}; use `all`")));

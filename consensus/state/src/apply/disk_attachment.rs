@@ -10,6 +10,7 @@ use super::{
     volume_snapshots::check_writable,
 };
 use crate::{
+    annotations::Annotations,
     command::{ApplyOutcome, BackupCommand, Command, Refusal},
     feature_level::{LARGE_GUESTS_SINCE, QUEUED_ATTACH_CHECK_SINCE},
     id::{Generation, VmId, VolumeId},
@@ -27,6 +28,8 @@ impl LogEntryApplier<'_> {
         self.check_serial_free(&vm.spec, volume, &volume.serial())?;
         let mut with = vm.spec.clone();
         with.disks.insert(if boot { 0 } else { with.disks.len() }, AttachedDisk::data(id));
+        // The other disks keep their bus, and a guest without virtio drivers can boot.
+        with.sata_disks += u8::from(boot && with.sata_disks > 0);
         if let Some(ports) = with.ports.as_mut().filter(|_| boot) {
             // The guest sees it first.
             ports.disks.clear();
@@ -37,9 +40,7 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
 
         self.vm_mut(vm_id)?.spec = with.assign_ports();
-        let volume = self.volume_mut(id)?;
-        volume.user = Some(vm_id);
-        let generation = volume.bump_generation();
+        let generation = self.set_user(id, Some(vm_id));
         self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Owned(generation))
     }
@@ -68,9 +69,7 @@ impl LogEntryApplier<'_> {
 
         let vm = self.vm_mut(vm_id)?;
         vm.spec = vm.spec.without_device(&HotpluggableDevice::Disk(id));
-        let volume = self.volume_mut(id)?;
-        volume.user = None;
-        let generation = volume.bump_generation();
+        let generation = self.set_user(id, None);
         self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Owned(generation))
     }
@@ -157,11 +156,19 @@ impl LogEntryApplier<'_> {
     /// Sets the user of all volumes in the specification of `vm`: the new VM, or nobody.
     pub(super) fn assign_disks(&mut self, vm: VmId, user: Option<VmId>) {
         for id in self.disks_of(vm) {
-            if let Some(volume) = self.state.volumes.get_mut(&id) {
-                volume.user = user;
-                volume.bump_generation();
-            }
+            self.set_user(id, user);
         }
+    }
+
+    /// Attaches or detaches a volume, and returns its new generation. A detached volume keeps the tags of its VM, so
+    /// that the same users have access to it.
+    pub(super) fn set_user(&mut self, id: VolumeId, user: Option<VmId>) -> Generation {
+        let inherited = self.state.volumes.get(&id).filter(|_| user.is_none()).map(|it| self.state.tags_of(it).clone());
+        let Some(volume) = self.state.volumes.get_mut(&id) else { return Generation::default() };
+        volume.annotations =
+            Annotations { tags: inherited.unwrap_or_default(), ..volume.annotations().clone() }.boxed();
+        volume.user = user;
+        volume.bump_generation()
     }
 
     /// Raises the generations of the volumes of `vm` after its owner changed.

@@ -47,6 +47,7 @@ impl LogEntryApplier<'_> {
         }
         let with = with_device(&vm.spec, device);
         with.validate()?;
+        self.check_test_vm_isolated(vm, &with)?;
         self.check_volume_count(&with)?;
         if vm.phase.owner().is_some() && with.disk_slot_count() != vm.spec.disk_slot_count() {
             let ports = vm.spec.disk_slot_count();
@@ -151,6 +152,7 @@ impl LogEntryApplier<'_> {
             );
             return Err(Refusal::wrong_phase(vm, reason));
         }
+        vm.spec.check_hotpluggable(device)?;
         Ok(vm)
     }
 
@@ -289,13 +291,14 @@ impl VmSpec {
         }
     }
 
-    /// This specification without `device`. The others keep their ports.
+    /// This specification without `device`. The others keep their ports and their bus.
     #[must_use]
     pub fn without_device(&self, device: &HotpluggableDevice) -> Self {
         let mut spec = self.clone();
         match device {
             HotpluggableDevice::Disk(volume) | HotpluggableDevice::Iso(volume, _) => {
-                spec.disks.retain(|disk| disk.volume != *volume)
+                spec.sata_disks -= u8::from(self.is_sata(*volume));
+                spec.disks.retain(|disk| disk.volume != *volume);
             }
             HotpluggableDevice::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
             HotpluggableDevice::Growth { from, to } => resize(&mut spec, *to, *from),

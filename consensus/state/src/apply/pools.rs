@@ -70,6 +70,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::PoolInUse { pool: location, why: sanitize(&why) });
         }
         self.empty_recycle_bin_of(&[id].into());
+        self.state.images.cached.retain(|_, cached| cached.pool != id);
         self.state.pools.remove(&id);
         self.event(EventSubject::node(node), format!("pool {location} was removed"));
         Ok(ApplyOutcome::Done)
@@ -144,6 +145,7 @@ impl LogEntryApplier<'_> {
             self.end_operation(op, OperationResult::Failed { reason });
         }
         self.empty_recycle_bin_of(&pools);
+        self.state.images.cached.retain(|_, cached| !pools.contains(&cached.pool));
         self.state.pools.retain(|id, _| !pools.contains(id));
         wanted.iter().for_each(|(id, count)| self.keep_wanted_replicas(*id, *count));
         wanted.len()

@@ -78,13 +78,22 @@ impl ClusterState {
         state.access.authority.clear();
         // The lost nodes may have committed a key revocation. No secret has this hash.
         state.access.users.values_mut().for_each(|user| user.key = [0; 32]);
+        state.access.users.retain(|_, user| user.subject.is_none());
+        state.access.sessions = Default::default();
         // The permission for faults was given for a healthy cluster.
         state.chaos = ChaosState::default();
         // It refers to positions in the old log.
         state.availability = crate::outage_event_dedup::OutageEventDedup::default();
         let command = Command::SetHealing { healing: HaRestartOverrides::default() };
-        let proposal =
-            Proposal { user: None, trigger: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
+        let proposal = Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: OpId([0; 16]),
+            by: recovery.founder,
+            at: recovery.at,
+            command,
+        };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");
         let mut step =

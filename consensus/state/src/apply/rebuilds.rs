@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_not_snapshot};
 use crate::{
     command::{ApplyOutcome, Refusal},
     feature_level::HEALING_SINCE,
@@ -56,7 +56,7 @@ impl LogEntryApplier<'_> {
     }
 
     fn check_rebuildable(&self, volume: &Volume, from: Option<ReplicaId>) -> Result<(), Refusal> {
-        check_writable(volume)?;
+        check_not_snapshot(volume)?;
         let why: String = match (from, self.state.rebuild_of(volume.id)) {
             (_, Some(Rebuild { op, .. })) => format!("operation {op} is already rebuilding one of its replicas"),
             _ if volume.has_mismatch() => "its replicas are known to differ".into(),

@@ -17,19 +17,20 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart`, `priority` and `limits` change now,
-    /// and the rest at the next start.
+    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart`, `priority`, `limits`
+    /// and `annotations` change now, and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
         if change.expect.as_ref().is_some_and(|expected| **expected != CasGuardedVmSettings::from(vm)) {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
         let (name, autostart, priority) = (change.name.clone(), change.autostart, change.priority);
-        let immediate =
-            VmSpecChange { name, autostart, priority, limits: change.limits.clone(), ..VmSpecChange::default() };
+        let (limits, annotations) = (change.limits.clone(), change.annotations.clone());
+        let immediate = VmSpecChange { name, autostart, priority, limits, annotations, ..VmSpecChange::default() };
         let now = vm.spec.with_change(immediate);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         next.validate()?;
+        self.check_test_vm_isolated(vm, &next)?;
         self.check_volume_count(&next)?;
         let protection = change.protection.filter(|protection| *protection != vm.protection);
         if let Some(protection) = protection {
@@ -130,7 +131,8 @@ impl LogEntryApplier<'_> {
         }
         let taken = spec.connected_nics().find_map(|nic| Some((nic.mac, other(VmTerm::Mac(nic.mac))?)));
         let Some((mac, vm)) = taken else { return Ok(()) };
-        Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
+        let user = if self.user_sees(vm) { format!("VM {}", vm.spec.name) } else { "another VM".into() };
+        Err(Refusal::invalid("nics", format!("{mac} is used by {user}; choose another")))
     }
 
     /// Checks that a VM can have these volumes in place of its own.
@@ -151,9 +153,8 @@ impl LogEntryApplier<'_> {
         for (volume, had, has) in
             old.iter().copied().chain(new).map(|it| (it, old.contains(&it), has_volume(disks, it)))
         {
-            if let Some(volume) = self.state.volumes.get_mut(&volume).filter(|_| had != has) {
-                volume.user = has.then_some(id);
-                volume.bump_generation();
+            if had != has {
+                self.set_user(volume, has.then_some(id));
             }
         }
     }
@@ -189,6 +190,10 @@ fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("limits", old.limits != new.limits),
         ("rng", old.rng != new.rng),
         ("vmgenid", old.vmgenid != new.vmgenid),
+        ("sata-disks", old.sata_disks != new.sata_disks),
+        ("tags", old.annotations().tags != new.annotations().tags),
+        ("notes", old.annotations().notes != new.annotations().notes),
+        ("managed-by", old.annotations().managed_by != new.annotations().managed_by),
     ];
     all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
 }

@@ -55,6 +55,15 @@ pub(super) fn check_not_in_test(volume: &Volume) -> Result<(), Refusal> {
 }
 
 impl LogEntryApplier<'_> {
+    /// Refuses to connect the VM of a restore test to a network: its guest has the addresses of the original.
+    pub(super) fn check_test_vm_isolated(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
+        if self.state.is_test_vm(vm) && spec.connected_nics().next().is_some() {
+            let reason = "it is a restore test, which has no network; for a copy of it, use `pollux backup restore`";
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        Ok(())
+    }
+
     pub(super) fn restore_volume(
         &mut self,
         name: &str,

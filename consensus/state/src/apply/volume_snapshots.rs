@@ -13,7 +13,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{ApplyResult, EventSubject, LogEntryApplier, restores::check_restored};
+use super::{ApplyResult, EventSubject, LogEntryApplier, images::check_not_in_image, restores::check_restored};
 use crate::{
     UnixMs,
     apply::lookup::VolumeTerm,
@@ -26,6 +26,11 @@ use crate::{
 
 /// Refuses a read-only volume.
 pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
+    check_not_in_image(volume).and_then(|()| check_not_snapshot(volume))
+}
+
+/// Refuses a snapshot.
+pub(super) fn check_not_snapshot(volume: &Volume) -> Result<(), Refusal> {
     let Some(VolumeSnapshot { label, .. }) = &volume.snapshot else { return Ok(()) };
     let reason = format!("{} is a snapshot ({label}) and read-only; clone it, and use the clone", volume.name);
     Err(Refusal::volume(volume, reason))

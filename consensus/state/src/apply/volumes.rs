@@ -8,9 +8,11 @@ use alloc::{
 
 use super::{
     ApplyResult, EventSubject, LogEntryApplier,
+    images::check_not_in_image,
     volume_snapshots::{check_writable, delete_command},
 };
 use crate::{
+    annotations::AnnotationChange,
     command::{ApplyOutcome, Refusal},
     feature_level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
@@ -91,6 +93,8 @@ impl LogEntryApplier<'_> {
             missing_replicas: 0,
             mismatched: BTreeSet::new(),
             restore: None,
+            annotations: None,
+            image: None,
             snapshot,
         };
         self.state.volumes.insert(id, volume);
@@ -100,6 +104,7 @@ impl LogEntryApplier<'_> {
     /// Nodes that see the volume gone delete their replicas of it.
     pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> ApplyResult {
         let volume = self.volume_at(id, expect)?;
+        check_not_in_image(volume)?;
         self.check_unattached(volume)?;
         self.check_idle(volume)?;
         self.check_no_pending_copies(volume)?;
@@ -112,6 +117,21 @@ impl LogEntryApplier<'_> {
         let text = format!("volume {} was deleted", volume.name);
         self.state.volumes.remove(&id);
         self.event(EventSubject::volume(id), text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn annotate_volume(&mut self, id: VolumeId, change: &AnnotationChange) -> ApplyResult {
+        let volume = self.volume(id)?;
+        check_writable(volume)?;
+        let annotations = volume.annotations().clone().with_change(change.clone());
+        annotations.validate()?;
+        if !annotations.notes.is_empty() {
+            return Err(Refusal::volume(volume, "only VMs and images have notes"));
+        }
+        if volume.user.is_some() && !annotations.tags.is_empty() {
+            return Err(Refusal::volume(volume, "it has the tags of its VM; change those"));
+        }
+        self.volume_mut(id)?.annotations = annotations.boxed();
         Ok(ApplyOutcome::Done)
     }
 
@@ -148,6 +168,11 @@ impl LogEntryApplier<'_> {
         let name = &vm.spec.name;
         if vm.spec.isos().any(|(iso, _)| iso == volume.id) {
             return Err(Refusal::volume(volume, format!("it is an ISO in VM {name}, and cannot grow")));
+        }
+        if vm.phase.owner().is_some() && vm.spec.is_sata(volume.id) {
+            // At the next reset of the link, Linux detaches a SATA disk whose size has changed.
+            let reason = format!("it is a SATA disk, which cannot grow while its guest runs; stop VM {name} first");
+            return Err(Refusal::volume(volume, reason));
         }
         if vm.pair.is_some() && self.state.level < LOCKSTEP_GROW_SINCE {
             let reason = format!(

@@ -12,7 +12,8 @@ use serde::{
 use strum::VariantNames;
 
 use super::{
-    AccessCommand, BackupCommand, ChaosCommand, Command, NotifyCommand, RecycleBinCommand, VmCommand, VolumeCommand,
+    AccessCommand, BackupCommand, ChaosCommand, Command, ImageCommand, NotifyCommand, RecycleBinCommand, VmCommand,
+    VolumeCommand,
 };
 
 impl Serialize for Command {
@@ -36,6 +37,9 @@ impl Serialize for Command {
             return command.serialize(serializer);
         }
         if let Self::RecycleBin(command) = self {
+            return command.serialize(serializer);
+        }
+        if let Self::Image(command) = self {
             return command.serialize(serializer);
         }
         Self::serialize(self, serializer)
@@ -75,6 +79,8 @@ impl<'de> Visitor<'de> for CommandSerdeVisitor {
             BackupCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Backup)
         } else if in_group(RecycleBinCommand::VARIANTS) {
             RecycleBinCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::RecycleBin)
+        } else if in_group(ImageCommand::VARIANTS) {
+            ImageCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Image)
         } else {
             Command::deserialize(PreReadSerdeVariant { kind, content })
         }

@@ -8,8 +8,8 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE,
-        SUCCESSORS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
+        FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE,
+        SCREENS_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
@@ -386,6 +386,14 @@ impl VmCommand {
             }
             Self::Plug { device: HotpluggableDevice::Growth { .. }, .. }
             | Self::Unplug { device: HotpluggableDevice::Growth { .. }, .. } => LARGE_GUESTS_SINCE,
+            Self::ChangeVm { change, .. } if change.annotations.is_some() => TAGS_SINCE,
+            Self::ChangeVm { change, .. }
+                if change.sata_disks.is_some_and(|count| count > 0)
+                    || change.nics.iter().flatten().any(|nic| !nic.model.is_virtio()) =>
+            {
+                IMPORTS_SINCE
+            }
+            Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if !nic.model.is_virtio() => IMPORTS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

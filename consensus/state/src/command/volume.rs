@@ -61,6 +61,13 @@ pub enum VolumeCommand {
         /// The new size in bytes, larger than the current one.
         size: u64,
     },
+    /// Change the tags of an unattached volume, or the site that manages it.
+    AnnotateVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// The change.
+        change: crate::annotations::AnnotationChange,
+    },
     /// Set the serial number that guests see. No VM may run with the volume.
     SetSerial {
         /// The volume.
@@ -298,6 +305,7 @@ impl VolumeCommand {
             Self::GrowVolume { .. }
             | Self::RenameVolume { .. }
             | Self::SetSerial { .. }
+            | Self::AnnotateVolume { .. }
             | Self::KeepSnapshot { .. }
             | Self::CloneVolume { .. }
             | Self::ReplicaMade { .. }

@@ -34,6 +34,7 @@ impl ClusterState {
         self.check_disks()?;
         self.check_backup_state()?;
         self.check_recycle_bin()?;
+        self.check_images()?;
         self.check_operations()
     }
 

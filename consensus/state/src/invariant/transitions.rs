@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ClusterState,
-    command::{ApplyOutcome, Command, Proposal, RecycleBinCommand, VmCommand, VolumeCommand},
+    command::{ApplyOutcome, Command, ImageCommand, Proposal, RecycleBinCommand, VmCommand, VolumeCommand},
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
@@ -88,12 +88,13 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         jobs,
         backups,
         recycle_bin,
+        images,
         last_follow_ups: _,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
         && (removed, former, jobs) == (&after.removed, &after.former, &after.jobs)
-        && (backups, recycle_bin) == (&after.backups, &after.recycle_bin)
+        && (backups, recycle_bin, images) == (&after.backups, &after.recycle_bin, &after.images)
         && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
         && (availability, settings, notifications) == (&after.availability, &after.settings, &after.notifications)
         && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
@@ -153,7 +154,7 @@ fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
-            let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) | Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }) if vm == id);
+            let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) | Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }) | Command::Image(ImageCommand::AddImage { vm: Some(vm), .. }) if vm == id);
             let idle = matches!(old.phase, Stopped { .. }) && old.desired != DesiredVmState::Running;
             require(requested && idle, "a VM is deleted only on request and when stopped", || old.spec.name.clone())?;
         }
@@ -196,7 +197,12 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let over = claimed || new.phase.owner().is_none();
     let expected = old.next.as_deref().filter(|_| over).unwrap_or(&old.spec).clone();
     let expected = if disks {
-        VmSpec { disks: new.spec.disks.clone(), ports: new.spec.ports.clone(), ..expected }
+        VmSpec {
+            disks: new.spec.disks.clone(),
+            ports: new.spec.ports.clone(),
+            sata_disks: new.spec.sata_disks,
+            ..expected
+        }
     } else {
         expected
     };
@@ -210,6 +216,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
         autostart: *autostart,
         priority: *priority,
         limits: limits.clone(),
+        annotations: new.spec.annotations.clone(),
         ..old.spec.clone()
     };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
@@ -227,6 +234,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
         ports: ports.clone(),
         vcpus: *vcpus,
         memory_mib: *memory_mib,
+        sata_disks: if old.phase.owner().is_some() { old.spec.sata_disks } else { new.spec.sata_disks },
         ..old.spec.clone()
     };
     let same = expected == new.spec

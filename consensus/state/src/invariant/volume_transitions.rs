@@ -6,7 +6,7 @@ use super::{
     CheckResult, ClusterStateTransition, require, snapshot_transitions::describe_change, volumes::describe_volume,
 };
 use crate::{
-    command::{BackupCommand, Command, RecycleBinCommand, VmCommand, VolumeCommand},
+    command::{BackupCommand, Command, ImageCommand, RecycleBinCommand, VmCommand, VolumeCommand},
     feature_level::{LOCKSTEP_GROW_SINCE, LOCKSTEP_HOTPLUG_SINCE},
     id::{OpId, Owner, ReplicaId},
     operation::{Operation, OperationKind, VolumeMigratingWithVm},
@@ -29,7 +29,14 @@ pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult
                     proposal.command,
                     Command::Volume(VolumeCommand::DeleteVolume { .. })
                         | Command::RecycleBin(RecycleBinCommand::RecycleVolume { .. })
+                        | Command::Image(ImageCommand::CacheImage { .. })
                 );
+            let requested = match (&old.image, &proposal.command) {
+                (Some(image), command) => {
+                    matches!(command, Command::Image(ImageCommand::DeleteImage { name }) if name == image)
+                }
+                (None, _) => requested,
+            };
             let free = old.user.is_none() && old.moving.is_none() && transition.blocking_hold(old).is_none();
             require(requested && free, "a volume is deleted only on request and when unused", || describe_volume(old))?;
         }
@@ -84,6 +91,9 @@ impl ClusterStateTransition<'_> {
         if let Some(to) = self.rollback_of(old) {
             return self.check_rollback(old, new, to);
         }
+        let is_same =
+            (&old.image, old.size, old.incomplete) == (&new.image, new.size, new.incomplete) && new.user.is_none();
+        require(old.image.is_none() || is_same, "a volume of an image never changes, and no VM has it", what)?;
         self.check_snapshot(old, new)?;
         require(old.created == new.created, "a volume's creation time never changes", what)?;
         let renamed = renamed || self.is_parent_renamed(new);
@@ -125,6 +135,7 @@ impl ClusterStateTransition<'_> {
                     change.disks.is_some() && had.or(has) == Some(*vm) && had.xor(has).is_some()
                 }
                 (Command::Vm(VmCommand::DeleteVm { vm }), Some(user), None) => *vm == user,
+                (Command::Image(ImageCommand::AddImage { vm, .. }), Some(user), None) => *vm == Some(user),
                 (Command::Vm(VmCommand::Plug { vm, .. }), None, Some(user)) => *vm == user,
                 (Command::Vm(VmCommand::Unplug { vm, .. }), Some(user), None) => *vm == user,
                 _ => false,

@@ -1,10 +1,15 @@
 //! User management, and the attribution of events.
 
 use super::*;
-use crate::limits::{CERTIFICATE_MAX, USERS_MAX};
+use crate::{
+    ApplySafetyChecks,
+    access_scope::AccessScope,
+    limits::{CERTIFICATE_MAX, SESSIONS_PER_USER_MAX, USERS_MAX},
+    single_sign_on::{GroupRole, OidcProvider, SingleSignOn},
+};
 
 fn add(name: &str, key: u8) -> Command {
-    AccessCommand::AddUser { name: name.into(), role: AccessRole::Viewer, key: [key; 32] }.into()
+    AccessCommand::AddUser { name: name.into(), role: AccessRole::Viewer, key: [key; 32], scope: None }.into()
 }
 
 #[test]
@@ -15,7 +20,7 @@ fn user_names_and_keys_are_unique() {
     cluster.refuse(N1, add("other", 1));
     cluster.refuse(N1, add("Not a name", 2));
 
-    cluster.accept(N1, AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Admin });
+    cluster.accept(N1, AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Admin, scope: None });
     cluster.accept(N1, AccessCommand::SetKey { name: "backup".into(), key: [2; 32] });
     let user = &cluster.state.access.users["backup"];
     assert_eq!((user.role, user.key), (AccessRole::Admin, [2; 32]));
@@ -54,13 +59,104 @@ fn remote_user_changes_need_admin_and_are_attributed() {
         by: N1,
         at: NOON,
         user: Some("root".into()),
+        scope: None,
         trigger: None,
         command: add("backup", 1),
     };
     assert!(cluster.state.clone().apply(9_998, &by_root(9_998)).outcome.into_result().is_err());
 
-    cluster.accept(N1, AccessCommand::SetRole { name: "root".into(), role: AccessRole::Admin });
+    cluster.accept(N1, AccessCommand::SetRole { name: "root".into(), role: AccessRole::Admin, scope: None });
     let mut state = cluster.state;
     state.apply(9_999, &by_root(9_999));
     assert_eq!(state.events.back().and_then(|event| event.user.as_deref()), Some("root"));
+}
+
+pub(super) fn scope(tags: &[&str], networks: &[&str]) -> AccessScope {
+    AccessScope {
+        tags: tags.iter().map(ToString::to_string).collect(),
+        networks: networks.iter().map(|it| it.parse().unwrap()).collect(),
+    }
+}
+
+pub(super) fn identity(name: &str, key: u8) -> crate::ProviderIdentity {
+    crate::ProviderIdentity {
+        issuer: provider().issuer,
+        subject: name.into(),
+        name: name.into(),
+        groups: vec!["staff".into()],
+        key: [key; 32],
+    }
+}
+
+pub(super) fn provider() -> OidcProvider {
+    OidcProvider {
+        issuer: "https://id.example".into(),
+        client_id: "pollux".into(),
+        client_secret: Some(crate::notifications::Secret("secret".into())),
+        ca_certificates: String::new(),
+        scopes: "profile".into(),
+        username_claim: "email".into(),
+        groups_claim: "groups".into(),
+    }
+}
+
+#[test]
+fn the_log_refuses_changes_outside_a_users_scope() {
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
+    cluster.accept(N1, create("web", N1, DesiredVmState::Stopped { force: false }));
+    let limits = Some(scope(&["shop"], &[]).into());
+    cluster.accept(
+        N1,
+        AccessCommand::AddUser { name: "ann".into(), role: AccessRole::Admin, key: [1; 32], scope: limits },
+    );
+    let mut by_ann = |command: Command| Proposal { user: Some("ann".into()), ..cluster.proposal(N1, command) };
+    let delete = VmCommand::DeleteVm { vm: VmId(1) }.into();
+    let (foreign, own) = (
+        [set_desired(DesiredVmState::Running), delete, attach(0)].map(&mut by_ann),
+        by_ann(create("mine", N1, DesiredVmState::Stopped { force: false })),
+    );
+
+    for proposal in foreign {
+        let unchecked = cluster.state.clone().apply_with(&ApplySafetyChecks::without_scope_check(), 9_999, &proposal);
+        assert!(unchecked.outcome.into_result().is_ok(), "the control: {proposal:?}");
+        assert!(
+            matches!(cluster.apply(&proposal).outcome, ApplyOutcome::Refused(Refusal::Forbidden(_))),
+            "{proposal:?}"
+        );
+    }
+    cluster.apply(&own);
+    assert!(cluster.state.vm_named("mine").unwrap().spec.annotations().tags.contains("shop"));
+}
+
+#[test]
+fn sessions_are_bounded_and_end_with_their_key() {
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
+    cluster.accept(N1, add("ann", 1));
+    let begin = |cookie: u8, key| AccessCommand::BeginSession {
+        cookie: [cookie; 32],
+        key: [key; 32],
+        expires: 2 * NOON + u64::from(cookie),
+    };
+    cluster.refuse(N1, begin(0, 2));
+    (0..=u8::MAX).take(SESSIONS_PER_USER_MAX + 1).for_each(|cookie| drop(cluster.accept(N1, begin(cookie, 1))));
+    let sessions = &cluster.state.access.sessions;
+    assert!(sessions.len() == SESSIONS_PER_USER_MAX && !sessions.contains_key(&[0; 32]));
+    cluster.accept(N1, AccessCommand::SetKey { name: "ann".into(), key: [2; 32] });
+    assert!(cluster.state.access.sessions.is_empty());
+}
+
+#[test]
+fn groups_never_add_up_to_more_than_each_grants() {
+    let group = |group: &str, role, scope| GroupRole { group: group.into(), role, scope };
+    let groups = vec![
+        group("staff", AccessRole::Viewer, scope(&[], &[])),
+        group("shop", AccessRole::Operator, scope(&["shop"], &[])),
+        group("hr", AccessRole::Operator, scope(&["hr"], &[])),
+        group("dmz", AccessRole::Operator, scope(&[], &["br1"])),
+    ];
+    let settings = SingleSignOn { provider: provider(), groups };
+    let rights = |groups: &[&str]| settings.rights_of(&groups.iter().map(ToString::to_string).collect::<Vec<_>>());
+    assert_eq!(rights(&["guests"]), None);
+    assert_eq!(rights(&["staff", "hr", "shop"]), Some((AccessRole::Operator, scope(&["shop", "hr"], &[]))));
+    assert_eq!(rights(&["shop", "dmz"]), Some((AccessRole::Operator, scope(&[], &["br1"]))));
 }

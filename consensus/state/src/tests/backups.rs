@@ -38,6 +38,7 @@ pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
         proof: Some(ProofSettings { check: Some("true".into()), timeout_ms: 60_000 }),
         paused: false,
         overdue_after_ms: DAY_MS,
+        managed_by: String::new(),
     }
 }
 
@@ -191,7 +192,7 @@ fn only_the_current_writer_records_restored_units() {
 }
 
 #[test]
-fn volume_of_a_restore_test_never_joins_another_vm() {
+fn restore_test_joins_no_other_vm_and_no_network() {
     let mut cluster = with_job();
     let mut create = restore_volume("proof", VAULT, &[P1]);
     if let BackupCommand::RestoreVolume { restore, .. } = &mut create {
@@ -205,4 +206,10 @@ fn volume_of_a_restore_test_never_joins_another_vm() {
     cluster.accept(N1, BackupCommand::RestoreVm { spec: spec.into(), home: N1, desired: STOP, original: None });
     let (vm, expect) = (cluster.state.last_vm, cluster.state.volumes[&volume].generation);
     cluster.refuse_with(N1, VolumeCommand::DetachVolume { vm, volume, expect }, "belongs to a restore test");
+
+    let (nic, expect) = (hotplug::test_nic(1), cluster.state.vms[&vm].generation);
+    let change = crate::vm::VmSpecChange { nics: Some(vec![nic.clone()]), ..Default::default() };
+    cluster.refuse_with(N1, VmCommand::ChangeVm { vm, change }, "has no network");
+    let (incarnation, device) = (cluster.state.nodes[&N1].incarnation, crate::vm::HotpluggableDevice::Nic(nic));
+    cluster.refuse_with(N1, VmCommand::Plug { vm, expect, incarnation, device }, "has no network");
 }

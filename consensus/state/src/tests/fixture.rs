@@ -155,7 +155,15 @@ impl ClusterStateFixture {
     /// A new proposal, so a new id.
     pub(super) fn proposal(&mut self, by: NodeId, command: impl Into<Command>) -> Proposal {
         self.proposals += 1;
-        Proposal { user: None, trigger: None, id: op_id(self.proposals), by, at: self.now, command: command.into() }
+        Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: op_id(self.proposals),
+            by,
+            at: self.now,
+            command: command.into(),
+        }
     }
 
     /// Applies the next log entry and checks all invariants.
@@ -384,6 +392,8 @@ pub(super) fn spec(name: &str) -> VmSpec {
         max_vcpus: None,
         max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
+        annotations: None,
+        sata_disks: 0,
     }
 }
 

@@ -11,8 +11,9 @@ use super::{
     *,
 };
 use crate::{
-    BackupCommand, RecycleBinCommand,
+    BackupCommand, ImageCommand, RecycleBinCommand,
     access::{AccessControl, User},
+    annotations::{AnnotationChange, Annotations},
     backup::{
         BackupJob, BackupJobId, BackupJobSettings, BackupRepository, BackupTask, BackupTaskId, BackupTaskResult,
         BackupWork, ProofSettings, RepositoryId, VmSelection,
@@ -25,7 +26,9 @@ use crate::{
     node::{JoinTokenRecord, Node, NodeDrain, RemovedNode},
     operation::OperationKind,
     outage_event_dedup::NodeOrQuorumChange,
+    single_sign_on::GroupRole,
     smbios_uuid::SmbiosUuid,
+    tests::access::{identity, provider, scope},
     vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, TakeoverAwaitingLease},
     volume::{OfflineVolumeHold, Pool, Replica, StorageMigration, VolumeMoveRetention, VolumeSnapshot},
     volume_restore::{MissingUnits, VolumeRestore},
@@ -111,8 +114,8 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VmCommand::CallOff { vm, op, expect, reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm, expect }.into(),
         VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Iso(DATA, 1) }.into(),
-        AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32] }.into(),
-        AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator }.into(),
+        AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32], scope: None }.into(),
+        AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator, scope: None }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
         AccessCommand::RemoveUser { name: "backup".into() }.into(),
         AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
@@ -197,9 +200,42 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() }.into(),
         RecycleBinCommand::UndeleteVolume { volume: DATA, name: "data".into() }.into(),
         RecycleBinCommand::Purge { vms: vec![WEB], volumes: vec![DATA] }.into(),
+        VolumeCommand::AnnotateVolume {
+            volume,
+            change: AnnotationChange { add_tags: ["shop".into()].into(), ..Default::default() },
+        }
+        .into(),
+        ImageCommand::AddImage {
+            name: "base".into(),
+            volumes: vec![AttachedDisk::data(DATA)],
+            vm: Some(WEB),
+            annotations: Annotations::default(),
+        }
+        .into(),
+        ImageCommand::DeleteImage { name: "base".into() }.into(),
+        ImageCommand::CloneImage { of: DATA, name: "web".into(), size: GIB, pools: vec![P1] }.into(),
+        ImageCommand::CacheImage { of: DATA, volume: VolumeId(2), expect }.into(),
+        ImageCommand::UncacheImage { replica: R3 }.into(),
+        AccessCommand::SetRole {
+            name: "ann".into(),
+            role: AccessRole::Operator,
+            scope: Some(scope(&["shop"], &["br0,vlan=20-29"]).into()),
+        }
+        .into(),
+        AccessCommand::BeginSession { cookie: [1; 32], key: [8; 32], expires: NOON }.into(),
+        AccessCommand::BeginProviderSession { cookie: [1; 32], identity: identity("ann", 9).into(), expires: NOON }
+            .into(),
+        AccessCommand::EndSession { cookie: [1; 32] }.into(),
+        AccessCommand::SetProvider { provider: Some(provider().into()) }.into(),
+        AccessCommand::SetGroupRole {
+            group: GroupRole { group: "staff".into(), role: AccessRole::Viewer, scope: scope(&["shop"], &[]) }.into(),
+        }
+        .into(),
+        AccessCommand::RemoveGroupRole { group: "staff".into() }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
+        scope: None,
         trigger: None,
         id: op_id(at as u64),
         by: N1,
@@ -220,6 +256,7 @@ fn every_kind_of_command_has_a_sample() {
         NotifyCommand::VARIANTS,
         BackupCommand::VARIANTS,
         RecycleBinCommand::VARIANTS,
+        ImageCommand::VARIANTS,
     ];
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
         assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
@@ -440,8 +477,20 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.nodes = (0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())).collect();
     let trunk: Vec<_> = (0..TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
-    let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk, disconnected: true };
+    let nic = Nic {
+        mac: MacAddr([2; 6]),
+        bridge: "b".repeat(BRIDGE_MAX),
+        mtu: 9_000,
+        vlan,
+        trunk,
+        disconnected: true,
+        model: crate::vm::NicModel::E1000e,
+    };
+    let tagged = Annotations { tags: words(TAGS_MAX), notes: String::new(), managed_by: "m".repeat(NAME_MAX) };
+    let annotated = Annotations { notes: "n".repeat(NOTES_MAX), ..tagged.clone() };
     let spec = VmSpec {
+        sata_disks: u8::MAX,
+        annotations: annotated.clone().boxed(),
         name: "v".repeat(NAME_MAX),
         kernel: "/".repeat(PATH_MAX),
         initrd: "/".repeat(PATH_MAX),
@@ -516,10 +565,38 @@ fn largest_possible_state_fits_in_a_snapshot() {
     operation.ended = Some((NOON, OperationResult::Failed { reason: text() }));
     state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
-    let user = |number| {
-        (format!("{number:u<NAME_MAX$}"), User { role: AccessRole::Operator, key: [0xff; 32], since: u64::MAX })
+    let spec = state.vms[&VmId(0)].spec.clone();
+    let network =
+        crate::access_scope::AllowedNetwork { bridge: "b".repeat(BRIDGE_MAX), vlans: spec.nics[0].trunk.clone() };
+    let scope = crate::access_scope::AccessScope {
+        tags: words(SCOPE_ITEMS_MAX).into_iter().collect(),
+        networks: vec![network; SCOPE_ITEMS_MAX],
     };
-    state.access = AccessControl { users: (0..USERS_MAX).map(user).collect(), authority: vec![0xff; CERTIFICATE_MAX] };
+    let group = GroupRole { group: "g".repeat(OIDC_TEXT_MAX), role: AccessRole::Operator, scope: scope.clone() };
+    let user = User { role: group.role, key: [0xff; 32], since: u64::MAX, scope, subject: Some(group.group.clone()) };
+    let session = crate::access::Session { key: [0xff; 32], expires: u64::MAX };
+    state.access = AccessControl {
+        users: (0..USERS_MAX).map(|number| (format!("{number:u<OIDC_TEXT_MAX$}"), user.clone())).collect(),
+        authority: vec![0xff; CERTIFICATE_MAX],
+        sessions: (0..SESSIONS_MAX as u64).map(|number| (bytes(NodeId(number)), session)).collect(),
+        single_sign_on: Some(
+            crate::single_sign_on::SingleSignOn { provider: provider(), groups: vec![group; GROUPS_MAX] }.into(),
+        ),
+    };
+    let template = Some(crate::image::Template { spec: spec.clone(), tpm: true }.into());
+    let image = alloc::sync::Arc::new(crate::image::Image {
+        volumes: spec.disks.clone(),
+        template,
+        annotations: annotated,
+        created: u64::MAX,
+    });
+    state.images.named = (0..IMAGES_MAX).map(|number| (format!("{number:0NAME_MAX$}"), image.clone())).collect();
+    let cached = crate::image::CachedImageVolume {
+        of: VolumeId(u64::MAX),
+        pool: PoolId(u64::MAX),
+        filled_as: VolumeId(u64::MAX),
+    };
+    state.images.cached = (0..CACHED_IMAGES_MAX as u64).map(|id| (ReplicaId(u64::MAX - id), cached)).collect();
     let (user, op) = (Some("u".repeat(NAME_MAX)), Some(op_id(1)));
     let key = |at: usize| format!("{at:0FAILURE_REASON_MAX$}");
     let target = mail(|| "m".repeat(NOTIFY_ADDRESS_MAX), RECIPIENTS_MAX);
@@ -573,6 +650,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         }),
         incomplete: true,
         restore: None,
+        annotations: tagged.boxed(),
+        image: None,
         serial: Some("s".repeat(20)),
         rewind: Some(crate::volume::ReplicaRewindDecision {
             replica: ReplicaId(u64::MAX),

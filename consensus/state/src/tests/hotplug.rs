@@ -27,7 +27,7 @@ fn extra(cluster: &ClusterStateFixture) -> &Volume {
     &cluster.state.volumes[&EXTRA]
 }
 
-fn test_nic(last: u8) -> Nic {
+pub(super) fn test_nic(last: u8) -> Nic {
     Nic::new(MacAddr([2, 0, 0, 0, 0, last]), "lan1".to_string(), 1500)
 }
 

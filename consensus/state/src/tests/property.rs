@@ -10,6 +10,7 @@ use proptest::{
 };
 
 mod backup_commands;
+mod team_commands;
 
 use super::*;
 use crate::{
@@ -79,7 +80,9 @@ const HEALING_START: u8 = 77;
 /// Kinds from `HEALING_START` up to this concern rebuilds, settings and notifications.
 const BACKUPS_START: u8 = 91;
 /// Kinds from `BACKUPS_START` up to this concern backups, restores and the recycle bin.
-const ACTIONS_END: u8 = 119;
+const TEAMS_START: u8 = 119;
+/// Kinds from `TEAMS_START` up to this concern images, tags and sessions.
+const ACTIONS_END: u8 = 135;
 /// Kinds from this on concern HA restarts.
 const RESTARTS_START: u8 = 60;
 /// Kinds from this on concern lockstep.
@@ -113,7 +116,12 @@ fn healing_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
 }
 
 fn backup_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
-    let kinds = prop_oneof![2 => 0..VMS_END, 3 => VMS_END..FAULTS_START, 6 => BACKUPS_START..ACTIONS_END];
+    let kinds = prop_oneof![2 => 0..VMS_END, 3 => VMS_END..FAULTS_START, 6 => BACKUPS_START..TEAMS_START];
+    prop::collection::vec(action(kinds), 1..240)
+}
+
+fn team_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
+    let kinds = prop_oneof![1 => 0..VMS_END, 4 => VMS_END..PAIRS_START, 1 => USERS_START..HEALING_START, 5 => TEAMS_START..ACTIONS_END];
     prop::collection::vec(action(kinds), 1..240)
 }
 
@@ -126,6 +134,7 @@ fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
         fault_actions(),
         healing_actions(),
         backup_actions(),
+        team_actions(),
         mixed
     ]
 }
@@ -205,10 +214,12 @@ impl StateMachineProptestDriver {
             FAULTS_START..USERS_START => self.fault_command(action),
             USERS_START..HEALING_START => user_command(action),
             HEALING_START..BACKUPS_START => self.healing_command(action),
-            BACKUPS_START.. => self.backup_command(action),
+            BACKUPS_START..TEAMS_START => self.backup_command(action),
+            TEAMS_START.. => self.team_command(action),
         };
         let id = op_id(1_000_000 + self.past.len() as u64);
-        Proposal { user: None, trigger: None, id, by, at: NOON + u64::from(action.variant), command }
+        let user = (action.variant % 16 == 15).then(|| format!("user{}", action.vm));
+        Proposal { user, scope: None, trigger: None, id, by, at: NOON + u64::from(action.variant), command }
     }
 
     fn healing_command(&self, action: &RandomProposal) -> (NodeId, Command) {
@@ -718,8 +729,8 @@ fn user_command(action: &RandomProposal) -> (NodeId, Command) {
     let (name, key) = (format!("user{}", action.vm), [action.variant % 8; 32]);
     let role = [AccessRole::Viewer, AccessRole::Operator, AccessRole::Admin][usize::from(action.variant % 3)];
     let command = match action.kind - USERS_START {
-        0 => AccessCommand::AddUser { name, role, key },
-        1 => AccessCommand::SetRole { name, role },
+        0 => AccessCommand::AddUser { name, role, key, scope: None },
+        1 => AccessCommand::SetRole { name, role, scope: Some(super::access::scope(&["shop"], &[]).into()) },
         2 => AccessCommand::SetKey { name, key },
         3 => AccessCommand::RemoveUser { name },
         _ => AccessCommand::OfferAuthority { certificate: key.into() },
@@ -798,6 +809,7 @@ fn every_command_is_both_accepted_and_refused() {
     fixed_runner(32).run(&user_actions(), run).expect("all allowed");
     fixed_runner(128).run(&healing_actions(), run).expect("all allowed");
     fixed_runner(128).run(&backup_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&team_actions(), run).expect("all allowed");
     let tally = tally.into_inner();
     let missing: Vec<_> = super::format::sample_proposals()
         .iter()

@@ -28,7 +28,14 @@ pub(crate) fn healthy_cluster() -> ClusterInventory {
         protection: guest.protection.as_str().into(),
         secondary: (guest.protection == LabGuestProtection::Lockstep)
             .then_some(Secondary { protects: true, ..secondary_on(node(2)) }),
-        nics: vec![Nic { mac: String::new(), bridge: "br0".into(), mtu: 1500, vlan: None, trunk: None }],
+        nics: vec![Nic {
+            mac: String::new(),
+            bridge: "br0".into(),
+            mtu: 1500,
+            vlan: None,
+            trunk: None,
+            model: Default::default(),
+        }],
         disks: vec![disk(guest.volume())],
         ..Vm::default()
     });
@@ -67,7 +74,7 @@ pub(crate) fn error_text<T>(result: Result<T, impl Display>) -> String {
 }
 
 pub(crate) fn disk(volume: String) -> Disk {
-    Disk { volume, size_bytes: 0, boot: false, serial: String::new() }
+    Disk { volume, size_bytes: 0, boot: false, serial: String::new(), sata: false }
 }
 
 pub(crate) fn replica(number: u8, pool: &str) -> Replica {

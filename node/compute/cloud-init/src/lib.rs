@@ -8,4 +8,6 @@
 
 pub mod cidata;
 pub mod network_config;
+pub mod seed;
+pub mod static_addresses;
 pub mod user_data;

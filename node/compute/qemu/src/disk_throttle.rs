@@ -4,7 +4,7 @@
 
 use serde_json::json;
 
-use crate::{QemuMachine, QmpError, machine::REPLY_TIMEOUT};
+use crate::{QemuMachine, QmpError, machine::REPLY_TIMEOUT, pci_devices::disk_id_of};
 
 impl QemuMachine {
     /// Limits the disks that the machine has now, all together. Also forgives what pauses have let through.
@@ -14,7 +14,7 @@ impl QemuMachine {
     pub async fn limit_disks(&self, iops: Option<u64>, bytes_per_s: Option<u64>) -> Result<(), QmpError> {
         let drives = self.qmp().execute("query-block", json!({}), REPLY_TIMEOUT).await?;
         let devices = drives.as_array().into_iter().flatten().filter_map(|drive| drive["qdev"].as_str());
-        for device in devices.filter(|device| device.starts_with("/machine/peripheral/vd")) {
+        for device in devices.filter(|device| disk_id_of(device).is_some()) {
             let throttle = json!({
                 "id": device, "group": "disks",
                 "iops": iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,

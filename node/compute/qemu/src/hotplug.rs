@@ -71,11 +71,10 @@ impl QemuMachine {
     /// # Errors
     /// See [`QmpError`]. The disk may then be without a connection, so that its requests fail and are kept.
     pub async fn grow_disk(&self, slot: usize, socket: OwnedFd, size: u64) -> Result<(), QmpError> {
-        let device = format!("/machine/peripheral/vd{slot}");
+        let id = pci_devices::disk_id(slot);
+        let device = format!("/machine/peripheral/{id}");
         let disks = self.qmp().execute("query-block", json!({}), REPLY_TIMEOUT).await?;
-        let is_it = |disk: &&Value| {
-            disk["qdev"].as_str().is_some_and(|of| of == device || of.starts_with(&format!("{device}/")))
-        };
+        let is_it = |disk: &&Value| disk["qdev"].as_str().and_then(pci_devices::disk_id_of) == Some(&id);
         let disk = disks.as_array().into_iter().flatten().find(is_it);
         let old = disk.and_then(|disk| disk["inserted"]["node-name"].as_str()).map(str::to_owned);
         let new = format!("disk{slot}-{size}");

@@ -44,6 +44,8 @@ mod sys;
 mod syscall_injection;
 mod tpm;
 mod uefi;
+mod uefi_boot_entries;
+mod uefi_variables;
 mod uncancellable_blocking;
 mod vcpu_stats;
 mod vcpu_throttle;

@@ -256,6 +256,7 @@ impl MachineConfig {
         let slots = [
             (NICS_MAX, self.nics.iter().map(|nic| nic.slot).collect::<Vec<_>>()),
             (disk_slots, self.disks.iter().map(|disk| disk.slot).collect()),
+            (DISKS_MAX, self.disks.iter().filter_map(|disk| disk.sata_port).collect()),
             (drives, self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect()),
         ];
         for (max, slots) in slots {
@@ -347,6 +348,9 @@ impl MachineConfig {
         for nic in &self.nics {
             line.with("-netdev", format!("tap,id=net{},fd={}", nic.slot, nic.tap.as_raw_fd()));
             line.with("-device", pci_devices::nic(nic, self.ports, self.virtio).to_cli_arg());
+        }
+        for controller in pci_devices::sata_controllers(&self.disks) {
+            line.with("-device", controller.to_cli_arg());
         }
         for (number, disk) in self.disks.iter().enumerate() {
             line.nbd(&format!("disk{}", disk.slot), &disk.socket, ",discard=unmap");
@@ -486,8 +490,14 @@ mod tests {
             screen: false,
             cdroms: Vec::new(),
             virtio: VirtioOptions::default(),
-            nics: vec![NicTapFd { slot: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
-            disks: vec![DiskNbdSocket { slot: 0, serial: "volume-7".to_owned(), socket: null() }],
+            nics: vec![NicTapFd {
+                slot: 0,
+                mac: "52:54:00:00:00:01".to_owned(),
+                tap: null(),
+                mtu: None,
+                e1000e: false,
+            }],
+            disks: vec![DiskNbdSocket { slot: 0, serial: "volume-7".to_owned(), socket: null(), sata_port: None }],
             agent: Some(null()),
             firmware: None,
             tpm: None,

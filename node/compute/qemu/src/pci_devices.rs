@@ -22,6 +22,10 @@ const VIDEO_SLOT: usize = 0x1;
 const USB_SLOT: usize = 0x2;
 /// PCI slot of the random number generator.
 const RNG_SLOT: usize = 0x3;
+/// PCI slot of the SATA controllers for disks, one in each function. The chipset's own has the CD-ROM drives.
+const SATA_SLOT: usize = 0x4;
+/// Ports of a SATA controller.
+const SATA_PORTS: usize = 6;
 /// PCI slot of the virtio-serial controller.
 const CHANNELS_SLOT: usize = 0x6;
 /// PCI slot of the first NIC on the root bus; the others follow. Lower slots belong to the chipset and to Pollux's own
@@ -50,6 +54,8 @@ pub struct NicTapFd {
     /// The MTU advertised to the guest, in bytes. `None` advertises none, which makes it a different device. Must match
     /// across a migration.
     pub mtu: Option<u16>,
+    /// It is an e1000e, which advertises no MTU, instead of a virtio device. Must match across a migration.
+    pub e1000e: bool,
 }
 
 /// A disk: the serial number that the guest sees, and the socket for its requests, a connected `AF_UNIX` stream.
@@ -63,6 +69,9 @@ pub struct DiskNbdSocket {
     pub slot: usize,
     /// Its serial number in the guest: 1 to 20 letters, digits and `-_.`. Must match across a migration.
     pub serial: String,
+    /// Its port on the SATA controllers, below [`DISKS_MAX`]; `None`: it is a virtio device. Must match across a
+    /// migration.
+    pub sata_port: Option<usize>,
     /// QEMU's end of the connection.
     pub socket: OwnedFd,
 }
@@ -195,18 +204,30 @@ pub(crate) fn root_ports(disks: usize) -> Vec<QemuDevice> {
     (0..FUNCTIONS + disks.clamp(FUNCTIONS, DISKS_MAX)).map(port).collect()
 }
 
+/// The SATA controllers that these disks need.
+pub(crate) fn sata_controllers(disks: &[DiskNbdSocket]) -> impl Iterator<Item = QemuDevice> {
+    let count = disks.iter().filter_map(|disk| disk.sata_port).max().map_or(0, |last| last / SATA_PORTS + 1);
+    (0..count).map(|number| {
+        let (id, address) = (format!("sata{number}"), format!("{SATA_SLOT:#x}.{number}"));
+        QemuDevice::new("ich9-ahci", [("id", json!(id)), ("addr", json!(address)), ("multifunction", json!("on"))])
+    })
+}
+
 pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDevice {
-    let NicTapFd { slot, mac, mtu, .. } = nic;
+    let NicTapFd { slot, mac, mtu, e1000e, .. } = nic;
     let mut properties = vec![
         ("id", json!(nic_id(*slot))),
         ("netdev", json!(format!("net{slot}"))),
         ("mac", json!(mac)),
-        bus_address("nic", *slot, FIRST_NIC_SLOT, ports),
-        // Packet sockets do not carry UDP that is still to be cut into fragments.
-        ("host_ufo", json!(false)),
-        ("guest_ufo", json!(false)),
-        ("romfile", json!("")),
+        // An e1000e has I/O ports, for which the root ports have no room.
+        bus_address("nic", *slot, FIRST_NIC_SLOT, ports && !e1000e),
     ];
+    let no_boot_rom = ("romfile", json!(""));
+    if *e1000e {
+        return QemuDevice::new("e1000e", properties.into_iter().chain([no_boot_rom]));
+    }
+    // Packet sockets do not carry UDP that is still to be cut into fragments.
+    properties.extend([("host_ufo", json!(false)), ("guest_ufo", json!(false)), no_boot_rom]);
     if virtio.without_tunnel_offloads {
         properties.extend(TUNNEL_OFFLOADS.map(|name| (name, json!(false))));
     }
@@ -217,15 +238,22 @@ pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDev
 /// By default a disk has one queue for each vCPU that its QEMU started with. A machine that can get more vCPUs needs a
 /// fixed number of `queues`, or no later QEMU could load its state.
 pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions, queues: Option<u32>) -> QemuDevice {
-    let DiskNbdSocket { slot, serial, .. } = disk;
+    let DiskNbdSocket { slot, serial, sata_port, .. } = disk;
+    let address = match sata_port {
+        Some(port) => ("bus", json!(format!("sata{}.{}", port / SATA_PORTS, port % SATA_PORTS))),
+        None => bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
+    };
     let properties = [
         ("id", json!(disk_id(*slot))),
         ("drive", json!(format!("disk{slot}"))),
-        bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
+        address,
         ("serial", json!(serial)),
         ("werror", json!("stop")),
         ("rerror", json!("stop")),
     ];
+    if sata_port.is_some() {
+        return QemuDevice::new("ide-hd", properties);
+    }
     let queues = queues.map(|queues| ("num-queues", json!(queues)));
     QemuDevice::virtio("virtio-blk-pci", virtio, properties.into_iter().chain(queues))
 }
@@ -236,6 +264,11 @@ pub(crate) fn nic_id(at: usize) -> String {
 
 pub(crate) fn disk_id(at: usize) -> String {
     format!("vd{at}")
+}
+
+/// The ID of the disk that `query-block` calls `qdev`: a SATA disk by its ID, a virtio disk by the path of its backend.
+pub(crate) fn disk_id_of(qdev: &str) -> Option<&str> {
+    qdev.trim_start_matches("/machine/peripheral/").split('/').next().filter(|id| id.starts_with("vd"))
 }
 
 fn bus_address(what: &str, at: usize, first: usize, ports: bool) -> (&'static str, Value) {

@@ -14,7 +14,10 @@ use std::{
 use aws_lc_rs::digest;
 use bytes::Bytes;
 
-use crate::{boot_files::sealed_memfd, firmware_descriptors, secure_boot::with_certificates};
+use crate::{
+    boot_files::sealed_memfd, firmware_descriptors, secure_boot::with_certificates,
+    uefi_boot_entries::with_boot_entries,
+};
 
 /// The directory of Debian's package `ovmf`.
 const DEFAULT_DIRECTORY: &str = "/usr/share/OVMF";
@@ -84,7 +87,9 @@ impl InstalledUefiFirmware {
         both.update(variables);
         let build_id = both.finish().as_ref()[..BUILD_ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
         let code = sealed_memfd("pollux-uefi", code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
-        Ok(Self { code, variables: Bytes::copy_from_slice(variables), build_id })
+        // Not part of the ID, which hosts with an older version of Pollux compare. A VM boots without them, too.
+        let variables = with_boot_entries(variables).unwrap_or_else(|| variables.to_vec());
+        Ok(Self { code, variables: variables.into(), build_id })
     }
 
     /// Identifies the firmware, to compare hosts: part of a digest of code and variables.

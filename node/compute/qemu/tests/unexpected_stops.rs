@@ -117,7 +117,7 @@ async fn every_repeated_disk_failure_is_seen() {
     };
     let launch = MachineConfig {
         boot: sector(&fixture.path("reads"), &READS),
-        disks: vec![DiskNbdSocket { slot: 0, serial: "moody".to_owned(), socket: theirs.into() }],
+        disks: vec![DiskNbdSocket { slot: 0, serial: "moody".to_owned(), socket: theirs.into(), sata_port: None }],
         ..fixture.config(&memory, Sector, Fresh)
     };
     let machine = fixture.launch(launch).await;

@@ -24,6 +24,7 @@ impl SingleNodeClusterLog {
         self.index += 1;
         let proposal = Proposal {
             user: None,
+            scope: None,
             trigger: None,
             id: OpId(u128::from(self.index).to_be_bytes()),
             by: N1,
@@ -79,6 +80,8 @@ impl SingleNodeClusterLog {
             max_vcpus: None,
             max_memory_mib: None,
             priority,
+            annotations: None,
+            sata_disks: 0,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let ApplyOutcome::Created(vm) = created else { panic!("{created:?}") };

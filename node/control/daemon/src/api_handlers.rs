@@ -38,6 +38,7 @@ use crate::{
     },
     storage,
     views::ApiViewBuilder,
+    visibility,
     vms::{explain_placement, spec_conversions},
 };
 
@@ -185,12 +186,19 @@ impl ApiBackend for DaemonApiService {
         Box::pin(async move { self.0.uploads.fill(id, content).await })
     }
 
-    fn revocations(&self) -> pollux_auth::RevokedNodeCertificates {
-        crate::access::https_ca::revocations(&self.0)
+    fn fill_transfer<'a>(
+        &'a self,
+        id: &'a str,
+        content: futures::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> BoxFuture<'a, Result<pollux_api::ImportExportJobView, ApiError>> {
+        Box::pin(async move {
+            self.0.content_streams.send(id.parse().unwrap_or_default(), content).await?;
+            pollux_http::Storage::transfer(self, id).await
+        })
     }
 
-    fn user_by_key(&self, key: &[u8; 32]) -> Option<pollux_api::UserView> {
-        self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(crate::access::users::view)
+    fn revocations(&self) -> pollux_auth::RevokedNodeCertificates {
+        crate::access::https_ca::revocations(&self.0)
     }
 
     fn metrics(&self) -> BoxFuture<'_, Result<String, ApiError>> {
@@ -372,6 +380,7 @@ impl Cluster for DaemonApiService {
         let builder = ApiViewBuilder { state: &state, consensus: &status, health: None };
         let because = explain_placement::placement_event(&state, vm).map(|event| builder.event(event));
         let mut lately: Vec<EventView> = explain_placement::events(&state, vm)
+            .filter(|event| visibility::event(&state, event))
             .rev()
             .take(RECENT_EVENTS_MAX)
             .map(|event| builder.event(event))
@@ -392,6 +401,7 @@ impl Cluster for DaemonApiService {
             Some(of_host) => troubles.push(of_host),
             None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),
         }
+        troubles.retain(|problem| visibility::everything() || problem.subjects.vms.iter().all(|it| it == name));
         if let Some(owner) = vm.phase.owner().filter(|_| !vm.spec.disks.is_empty()) {
             let output = rpc_client::console_log(&self.0, owner.node, vm.id, 0).await;
             troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
@@ -483,7 +493,8 @@ impl Cluster for DaemonApiService {
 
     async fn operations(&self) -> Result<Vec<OperationView>, ApiError> {
         let state = self.applied();
-        let views = state.operations.values().map(|operation| self.operation_view(&state, operation));
+        let views = state.operations.values().filter(|it| visibility::operation(&state, it));
+        let views = views.map(|operation| self.operation_view(&state, operation));
         let mut views: Vec<OperationView> = futures::future::join_all(views).await;
         views.sort_by(|a, b| b.started.cmp(&a.started).then_with(|| a.id.cmp(&b.id)));
         Ok(views)
@@ -521,7 +532,8 @@ fn lockstep_primary(vm: &Vm) -> Result<Owner, ApiError> {
 }
 
 fn find_operation<'a>(state: &'a ClusterState, id: &str) -> Result<&'a Operation, ApiError> {
-    let mut found = state.operations.values().filter(|operation| operation.id.to_string().starts_with(id));
+    let mut found =
+        state.operations.values().filter(|it| it.id.to_string().starts_with(id) && visibility::operation(state, it));
     match (found.next(), found.next()) {
         (Some(operation), None) => Ok(operation),
         (Some(_), Some(_)) => Err(ApiError::invalid(format!("several operations begin with {id}"))

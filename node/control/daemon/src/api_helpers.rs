@@ -9,12 +9,13 @@ use std::{
 
 use futures::{FutureExt as _, TryFutureExt as _};
 use pollux_agent::host_ms;
-use pollux_api::{ApiError, ErrorCode, NodeHealthView, NodeView, UserRole};
+use pollux_api::{ApiError, ErrorCode, NodeHealthView, NodeView, UserRole, UserView};
 use pollux_http::{caller, server};
 use pollux_pools::VolumeHoldError;
 use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, Proposal, Refusal,
+    access_scope::AccessScope,
     id::{Incarnation, NodeId, OpId},
 };
 use tokio::time::timeout;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     daemon_context::DaemonContext,
     metrics::{self, ProposalOutcomeMetricLabel},
+    visibility,
 };
 
 /// Timeout for committing a change, in milliseconds.
@@ -104,11 +106,15 @@ pub(crate) async fn wait_applied(daemon: &DaemonContext, index: u64) {
 pub(crate) fn proposal(daemon: &DaemonContext, id: OpId, command: Command) -> Proposal {
     // Fault injection uses the host clock, which injected faults do not skew.
     let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
+    let user = caller::current();
     Proposal {
         id,
         by: daemon.identity.node(),
         at,
-        user: caller::current().map(|user| user.name),
+        user: user.as_ref().map(|user| user.name.clone()),
+        scope: user.filter(UserView::is_limited).map(|UserView { tags, networks, .. }| {
+            Box::new(AccessScope { tags, networks: networks.iter().flat_map(|network| network.parse()).collect() })
+        }),
         trigger: None,
         command,
     }
@@ -215,7 +221,9 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         Refusal::NoSuchVolume(_) => error(ErrorCode::VolumeNotFound),
         Refusal::NoSuchOperation(_) => error(ErrorCode::OperationNotFound),
         Refusal::NoSuchUser(_) => error(ErrorCode::UserNotFound),
+        Refusal::Forbidden(_) => error(ErrorCode::PermissionDenied),
         Refusal::NoSuchChannel(_) => error(ErrorCode::ChannelNotFound).todo("see `pollux notify list`"),
+        Refusal::NoSuchImage(_) => error(ErrorCode::ImageNotFound).todo("see `pollux image list`"),
         Refusal::NoSuchRepository => error(ErrorCode::RepositoryNotFound),
         Refusal::NoSuchBackupJob => error(ErrorCode::BackupJobNotFound),
         Refusal::NoSuchBackupTask(_) => error(ErrorCode::OperationNotFound),
@@ -252,7 +260,11 @@ pub(crate) fn hold_error(error: VolumeHoldError) -> ApiError {
 
 /// Replaces the IDs in an error's text with names.
 fn resolve_ids(state: &ClusterState, error: ApiError) -> ApiError {
-    ApiError { message: state.resolve_ids(&error.message), todo: state.resolve_ids(&error.todo), ..error }
+    ApiError {
+        message: visibility::resolve_ids(state, &error.message),
+        todo: visibility::resolve_ids(state, &error.todo),
+        ..error
+    }
 }
 
 fn propose_error(error: &ProposeError) -> ApiError {

@@ -51,6 +51,7 @@ pub(crate) struct DaemonContext {
     pub(crate) backups: NodeBackups,
     pub(crate) transfers: ImportExportJobs,
     pub(crate) uploads: UploadedImageStore,
+    pub(crate) content_streams: crate::jobs::ContentStreams,
     /// The address of the HTTPS API, or why it is closed.
     pub(crate) port: Mutex<Result<SocketAddr, RemoteError>>,
     pub(crate) verifications: ReplicaVerifyJobs,

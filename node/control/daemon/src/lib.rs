@@ -23,6 +23,7 @@ mod daemon_context;
 mod deletion;
 mod error;
 mod healing;
+mod images;
 mod jobs;
 mod leader_adapter;
 mod lifecycle;
@@ -38,9 +39,11 @@ mod peers;
 mod recycle_bin;
 mod snapshots;
 mod storage;
+mod streamed_import;
 #[cfg(test)]
 mod test_states;
 mod views;
+mod visibility;
 mod vms;
 
 pub use crate::metrics::MetricsError;

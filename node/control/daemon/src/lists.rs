@@ -12,6 +12,7 @@ use crate::{
     peers::{rpc::VmRuntimeStatus, status_queries::StatusQuery},
     storage,
     views::ApiViewBuilder,
+    visibility,
 };
 
 impl DaemonApiService {
@@ -20,6 +21,8 @@ impl DaemonApiService {
         let (node, listed) = (node_filter(&state, query.node.as_deref())?, state.clone());
         let (ids, live) = blocking(move || {
             let vms = listed.vms.values().filter(|vm| node.is_none_or(|node| vm.location() == node));
+            let vms = vms
+                .filter(|vm| visibility::vm(vm) && query.matches_tags(|tag| vm.spec.annotations().tags.contains(tag)));
             let page = query.page(vms, |vm| &vm.spec.name);
             (page.iter().map(|vm| vm.id).collect::<Vec<_>>(), StatusQuery::of_vms(page))
         })
@@ -42,7 +45,9 @@ impl DaemonApiService {
                 Some(node) => listed.volumes_on(node).collect(),
                 None => listed.volumes.values().collect(),
             };
-            let page = query.page(volumes.into_iter().filter(|it| it.snapshot.is_none()), |it| &it.name);
+            let volumes = volumes.into_iter().filter(|it| it.snapshot.is_none() && visibility::volume(&listed, it));
+            let volumes = volumes.filter(|it| query.matches_tags(|tag| listed.tags_of(it).contains(tag)));
+            let page = query.page(volumes, |it| &it.name);
             (page.iter().map(|it| it.id).collect::<Vec<_>>(), StatusQuery::of_volumes(&listed, page, &skipped))
         })
         .await?;
@@ -96,6 +101,7 @@ fn select_events(
     let matching = state
         .events_after(after)
         .filter(|it| it.number <= newest && node.is_none_or(|_| it.node == node) && vm.is_none_or(|_| it.vm == vm))
+        .filter(|it| visibility::event(state, it))
         .map(view)
         .filter(|it| words.matches(|| format!("{} {}", it.text, it.user.as_deref().unwrap_or_default())));
     let Some(after) = query.after else {

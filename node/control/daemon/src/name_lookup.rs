@@ -3,6 +3,8 @@
 use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{ClusterState, id::NodeId, node::Node, vm::Vm};
 
+use crate::visibility;
+
 /// The host with this name, unless it is drained.
 pub(crate) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
     let node = find_host(state, name)?;
@@ -15,8 +17,11 @@ pub(crate) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<
 }
 
 pub(crate) fn find_vm<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
-    let names = || state.vms.values().map(|vm| vm.spec.name.as_str());
-    state.vm_named(name).ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
+    let names = || state.vms.values().filter(|vm| visibility::vm(vm)).map(|vm| vm.spec.name.as_str());
+    state
+        .vm_named(name)
+        .filter(|vm| visibility::vm(vm))
+        .ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
 }
 
 pub(crate) fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {

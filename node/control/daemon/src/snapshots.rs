@@ -11,6 +11,7 @@ use pollux_api::{
 use pollux_http::{ApiBackend as _, Snapshots, caller::with_caller};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
+    annotations::Annotations,
     command::VolumeRollback,
     feature_level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
     hotplug_ports::HotplugPortAssignments,
@@ -28,9 +29,7 @@ use crate::{
     vms::clone_identity::{self, CloneIdentity},
 };
 
-use capture::wait_cloned;
-
-pub(crate) use capture::take;
+pub(crate) use capture::{hold, release, take, wait_cloned, wait_settled};
 
 impl Snapshots for DaemonApiService {
     async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
@@ -235,7 +234,9 @@ impl DaemonApiService {
             extra_disk_groups: ports.extra_disk_groups,
         });
         let disks = vm.spec.disks.iter().filter_map(disk).collect();
-        VmSpec { name: name.to_owned(), disks, nics, ports: ports.map(Box::new), ..vm.spec.clone() }.assign_ports()
+        let annotations = Annotations { managed_by: String::new(), ..vm.spec.annotations().clone() }.boxed();
+        let (name, ports) = (name.to_owned(), ports.map(Box::new));
+        VmSpec { name, disks, nics, ports, annotations, ..vm.spec.clone() }.assign_ports()
     }
 }
 
@@ -364,7 +365,9 @@ fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
 fn views(state: &ClusterState) -> Vec<SnapshotView> {
     let mut together: BTreeMap<(Option<VmId>, VolumeId, &str), Vec<&Volume>> = BTreeMap::new();
     for part in state.volumes.values() {
-        let Some(snapshot) = part.snapshot.as_ref() else { continue };
+        let Some(snapshot) = part.snapshot.as_ref().filter(|_| crate::visibility::volume(state, part)) else {
+            continue;
+        };
         let user = state.volumes.get(&snapshot.of).and_then(|of| of.user);
         let of = if user.is_some() { VolumeId(0) } else { snapshot.of };
         together.entry((user, of, &snapshot.label)).or_default().push(part);

@@ -112,7 +112,11 @@ impl ApiViewBuilder<'_> {
 
     /// Names of the VMs that keep a node from being drained.
     fn remaining_vms(&self, node: NodeId) -> Vec<String> {
-        self.state.vms_blocking_drain(node).map(|vm| vm.spec.name.clone()).collect()
+        self.state
+            .vms_blocking_drain(node)
+            .filter(|vm| crate::visibility::vm(vm))
+            .map(|vm| vm.spec.name.clone())
+            .collect()
     }
 
     pub(crate) fn node_name(&self, node: NodeId) -> String {
@@ -130,6 +134,7 @@ impl ApiViewBuilder<'_> {
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         let definition = |spec: &vm::VmSpec| spec_to_api(self.state, vm, spec);
+        let pending = vm.next.as_deref().map(|next| definition(spec).changes_to(&definition(next)));
         api::VmView {
             id: vm.id.0,
             name: spec.name.clone(),
@@ -177,7 +182,7 @@ impl ApiViewBuilder<'_> {
             autostart: spec.autostart,
             since: vm.since,
             created: vm.created,
-            stop_cause: cause.map(|cause| self.state.resolve_ids(&stop_cause(cause))),
+            stop_cause: cause.map(|cause| crate::visibility::resolve_ids(self.state, &stop_cause(cause))),
             failed_starts: vm.failed_starts,
             waits_for: None,
             operation: operation.map(|op| op.to_string()),
@@ -190,7 +195,11 @@ impl ApiViewBuilder<'_> {
             second_node: vm.terms.second_node.map(|node| self.node_name(node)),
             secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, status.cost, status.comparison)),
             restarting: vm.reboot.is_some(),
-            next: vm.next.as_deref().map(|next| definition(spec).changes_to(&definition(next)).into()),
+            tags: spec.annotations().tags.iter().cloned().collect(),
+            notes: spec.annotations().notes.clone(),
+            managed_by: spec.annotations().managed_by.clone(),
+            next: pending.clone().map(|changes| changes.without_newer_settings().into()),
+            pending: pending.map(Box::new),
         }
     }
 
@@ -233,6 +242,7 @@ impl ApiViewBuilder<'_> {
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
             boot: at == 0 && spec.kernel.is_empty(),
             serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
+            sata: spec.is_sata(disk.volume),
         }
     }
 
@@ -298,7 +308,7 @@ impl ApiViewBuilder<'_> {
                 (Some(api::OperationResult::Succeeded), None, Some(report_view(report)))
             }
             Some(OperationResult::Failed { reason }) => {
-                (Some(api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
+                (Some(api::OperationResult::Failed), Some(crate::visibility::resolve_ids(self.state, reason)), None)
             }
             Some(OperationResult::Cancelled) => (Some(api::OperationResult::Cancelled), None, None),
             Some(
@@ -356,7 +366,7 @@ impl ApiViewBuilder<'_> {
             node: event.node.map(|node| self.node_name(node)),
             vm: event.vm.map(|vm| vm_name(self.state, vm)),
             operation: event.op.map(|op| op.to_string()),
-            text: self.state.resolve_ids(&event.text),
+            text: crate::visibility::resolve_ids(self.state, &event.text),
             user: event.user.clone(),
         }
     }

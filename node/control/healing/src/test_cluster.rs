@@ -68,7 +68,8 @@ impl TestCluster {
     pub(crate) fn apply_by(&mut self, by: NodeId, command: impl Into<Command>) -> ApplyOutcome {
         self.entries += 1;
         let (id, at) = (OpId(u128::from(self.entries).to_be_bytes()), self.seen.now);
-        let proposal = Proposal { id, by, at, user: None, trigger: Some("a test".into()), command: command.into() };
+        let proposal =
+            Proposal { id, by, at, user: None, scope: None, trigger: Some("a test".into()), command: command.into() };
         self.state.apply(self.entries, &proposal).outcome.into_result().unwrap()
     }
 

@@ -40,6 +40,23 @@ pub struct UserView {
     pub role: UserRole,
     /// Time at which the key was issued.
     pub key_since: u64,
+    /// The role applies only to VMs and volumes with one of these tags. Empty: to all.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// The networks to which the user may connect NICs, as `br0` or `br0,vlan=20-29`. Empty: all.
+    #[serde(default)]
+    pub networks: Vec<String>,
+    /// True if the user has no key, and is signed in through the OpenID provider.
+    #[serde(default)]
+    pub single_sign_on: bool,
+}
+
+impl UserView {
+    /// True if the role applies only to some VMs or networks.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        !self.tags.is_empty() || !self.networks.is_empty()
+    }
 }
 
 /// Add a user.
@@ -50,14 +67,27 @@ pub struct AddUser {
     pub name: String,
     /// Role.
     pub role: UserRole,
+    /// Limits the role to VMs and volumes with one of these tags. What the user creates gets the first by default.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Limits the networks of NICs, as `br0` or `br0,vlan=20-29`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<String>,
 }
 
-/// Change a user's role.
+/// Change a user's role, or its limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "SetUser", deny_unknown_fields)]
 pub struct SetUserRole {
     /// New role.
-    pub role: UserRole,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<UserRole>,
+    /// New tags; an empty list lifts this limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Vec<String>>,
+    /// New networks; an empty list lifts this limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub networks: Option<Vec<String>>,
 }
 
 /// A user with a new key, which the cluster does not keep.

@@ -43,6 +43,8 @@ pub struct SetBackupJob {
     pub paused: Option<bool>,
     /// The time after which an unfinished backup is reported, in milliseconds; by default six hours.
     pub overdue_after_ms: Option<u64>,
+    /// The site whose files define it.
+    pub managed_by: Option<String>,
 }
 
 /// The VMs of a job.
@@ -76,6 +78,9 @@ pub struct BackupJobView {
     pub paused: bool,
     /// The time after which an unfinished backup is reported, in milliseconds.
     pub overdue_after_ms: u64,
+    /// The site whose files define it; empty: none.
+    #[serde(default)]
+    pub managed_by: String,
     /// The time of its next run.
     pub next_run: Option<u64>,
     /// The time of its newest backup.

@@ -66,6 +66,7 @@ error_codes! {
         SnapshotNotFound: "The VM or volume has no such snapshot.",
         DeviceNotFound: "The VM has no such NIC or ISO.",
         UserNotFound: "The user does not exist.",
+        ImageNotFound: "The image does not exist.",
         ChannelNotFound: "The notification channel does not exist.",
         RepositoryNotFound: "The backup repository does not exist in this cluster.",
         BackupNotFound: "The backup, or its disk, does not exist.",

@@ -138,6 +138,9 @@ pub struct ImportExportJobView {
     pub started: u64,
     /// Reason for a failure; `null` while it runs, and after a success.
     pub error: Option<ApiError>,
+    /// The remote user who started it.
+    #[serde(default)]
+    pub user: Option<String>,
 }
 
 impl ImportExportJobView {

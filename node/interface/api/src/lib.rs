@@ -20,6 +20,7 @@
 mod access;
 mod backup;
 mod backup_job;
+mod bulk_action;
 mod cdrom_media;
 mod chaos;
 mod cluster;
@@ -29,6 +30,7 @@ mod error;
 mod event;
 mod failover;
 mod host_check;
+mod image;
 mod import_export;
 mod list_query;
 mod migration;
@@ -46,8 +48,10 @@ pub mod request_codec;
 mod resource_usage;
 mod scheduling;
 mod self_healing;
+mod single_sign_on;
 pub mod size;
 mod snapshot;
+mod streamed_import;
 mod update_requests;
 mod vm;
 mod vm_definition;
@@ -68,6 +72,7 @@ pub use backup::{
 pub use backup_job::{
     BackupJobView, BackupJobVms, CreateBackupJob, KEEP_DEFAULT, OVERDUE_AFTER_MS_DEFAULT, SetBackupJob,
 };
+pub use bulk_action::{BULK_VMS_MAX, BulkAction, BulkResult, VmAction};
 pub use cdrom_media::{
     EjectIso, INSTALL_DISK_BYTES_DEFAULT, InsertIso, InstallVm, IsoView, SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT,
     iso_volume_name,
@@ -82,6 +87,7 @@ pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};
 pub use host_check::{CheckState, CheckView};
+pub use image::{AddImage, CloudInit, ImageKind, ImageView, VmFromImage, VolumeFromImage};
 pub use import_export::{
     ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume, NewVmImageSource,
     TransferKind,
@@ -121,7 +127,12 @@ pub use scheduling::{
 pub use self_healing::{
     ClusterSettingsView, HealingTaskState, HealingTaskView, RackView, SetClusterSettings, SetNodeRack,
 };
+pub use single_sign_on::{
+    GrantGroupRole, GroupRoleView, OidcProviderView, RevokeGroupRole, SSO_CALLBACK_PATH, SSO_START_PATH,
+    SetOidcProvider, SingleSignOnView,
+};
 pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
+pub use streamed_import::{ImportImage, ImportMachine, StreamedDisk};
 pub use update_requests::{AcceptStaleReplicaRequest, GrowVm, RenameVolume, RestartVm, SetVolume};
 pub use vm::{
     DeleteVm, Desired, NicView, ReleaseLostVmRequest, StartVm, StopVm, TakeBack, VmOwnershipPhaseView, VmRunStateView,
@@ -130,8 +141,8 @@ pub use vm::{
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_limits::VmLimits;
 pub use vm_spec::{
-    CreateNic, CreateVm, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, SetVm,
-    VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
+    CreateNic, CreateVm, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, NicModel,
+    SetVm, VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,

@@ -14,6 +14,8 @@ pub struct ListQuery {
     pub name: Option<String>,
     /// Only VMs that run on this node or, if stopped, have their home there; only volumes with a replica there.
     pub node: Option<String>,
+    /// Only VMs with all of these comma-separated tags, and their volumes.
+    pub tag: Option<String>,
     /// Only names after this one. For the next page, give the last name of the previous page.
     pub start_after: Option<String>,
     /// At most this many objects. A shorter page is the last one.
@@ -21,15 +23,18 @@ pub struct ListQuery {
     /// Return the last state that this node knew, instead of failing without a quorum.
     pub stale: bool,
     /// Ignored.
+    #[schemars(skip)]
     pub wait_ms: u64,
     /// Ignored.
+    #[schemars(skip)]
     pub after: Option<u64>,
     /// Ignored.
+    #[schemars(skip)]
     pub from: u64,
 }
 
 impl ListQuery {
-    /// The requested page of `objects`, sorted by name. The caller applies [`Self::node`].
+    /// The requested page of `objects`, sorted by name. The caller applies [`Self::node`] and [`Self::tag`].
     pub fn page<'a, T>(&self, objects: impl Iterator<Item = &'a T>, name_of: impl Fn(&T) -> &str) -> Vec<&'a T> {
         let part = self.name.as_deref().map(str::to_lowercase);
         let matches = |name: &str| {
@@ -42,11 +47,22 @@ impl ListQuery {
         page
     }
 
+    /// True if an object with these tags passes [`Self::tag`].
+    pub fn matches_tags(&self, has: impl Fn(&str) -> bool) -> bool {
+        self.tag.iter().flat_map(|tags| tags.split(',')).all(|tag| has(&tag.trim().to_lowercase()))
+    }
+
     /// `path` with the filters and paging of this query.
     #[must_use]
     pub fn append_to(&self, path: &str) -> String {
         let limit = self.limit.map(|limit| limit.to_string());
-        let all = [("name", &self.name), ("node", &self.node), ("start_after", &self.start_after), ("limit", &limit)];
+        let all = [
+            ("name", &self.name),
+            ("node", &self.node),
+            ("tag", &self.tag),
+            ("start_after", &self.start_after),
+            ("limit", &limit),
+        ];
         let set: Vec<String> =
             all.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", segment(value.as_deref()?)))).collect();
         if set.is_empty() { path.to_owned() } else { format!("{path}?{}", set.join("&")) }
@@ -80,6 +96,7 @@ pub struct EventsQuery {
     /// Ignored: events need no quorum.
     pub stale: bool,
     /// Ignored.
+    #[schemars(skip)]
     pub from: u64,
 }
 

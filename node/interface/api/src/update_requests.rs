@@ -33,6 +33,12 @@ pub struct SetVolume {
     /// Number of replicas that it should have: 1 to 3, and no fewer than it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u32>,
+    /// All tags of a volume that no VM has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Vec<String>>,
+    /// The site whose files define it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub managed_by: Option<String>,
 }
 
 /// Rename a volume.

@@ -75,11 +75,16 @@ pub struct NicView {
     /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
     #[serde(default)]
     pub trunk: Option<String>,
+    /// Device model.
+    #[serde(default)]
+    pub model: crate::NicModel,
 }
 
 impl From<NicView> for CreateNic {
-    fn from(NicView { mac, bridge, mtu, vlan, trunk }: NicView) -> Self {
-        Self { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
+    fn from(NicView { mac, bridge, mtu, vlan, trunk, model }: NicView) -> Self {
+        // Older daemons reject the field.
+        let model = Some(model).filter(|model| *model != crate::NicModel::Virtio);
+        Self { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk, model }
     }
 }
 
@@ -232,12 +237,32 @@ pub struct VmView {
     /// True if a user has requested a restart, and the VM has not stopped yet.
     #[serde(default)]
     pub restarting: bool,
-    /// Changes that apply at its next start; `null`: none.
+    /// As `pending`, without the settings that were added after 0.3.0, whose CLI rejects them.
     #[serde(default)]
     pub next: Option<Box<SetVm>>,
+    /// Changes that apply at its next start; `null`: none.
+    #[serde(default)]
+    pub pending: Option<Box<SetVm>>,
     /// The moment that its newest backup shows, as far as the cluster remembers.
     #[serde(default)]
     pub last_backup: Option<u64>,
+    /// Tags, sorted.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// Free text.
+    #[serde(default)]
+    pub notes: String,
+    /// The site whose files define it; empty: none.
+    #[serde(default)]
+    pub managed_by: String,
+}
+
+impl VmView {
+    /// The changes that apply at its next start, from a daemon of any version.
+    #[must_use]
+    pub fn pending_changes(&self) -> Option<&SetVm> {
+        self.pending.as_deref().or(self.next.as_deref())
+    }
 }
 
 /// Output of a VM on its serial console.

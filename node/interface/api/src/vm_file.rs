@@ -46,6 +46,9 @@ pub struct VmSpecFile {
     /// Volumes, by name; without a kernel the firmware boots from the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// This many of the first volumes are SATA disks.
+    #[serde(rename = "sata-disks")]
+    pub sata_disks: Option<u8>,
     /// Serial numbers that these volumes get, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub serials: BTreeMap<String, String>,
@@ -91,6 +94,11 @@ pub struct VmSpecFile {
     pub protect: Option<Protection>,
     /// Node that runs it.
     pub node: Option<String>,
+    /// Tags.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Free text.
+    pub notes: Option<String>,
     /// Affinity rules.
     #[serde(default, skip_serializing_if = "is_default")]
     pub place: VmSpecFileAffinity,
@@ -166,6 +174,10 @@ impl From<VmSpecFile> for CreateVm {
             start: file.start.unwrap_or(true),
             protection: file.protect.unwrap_or_default(),
             node: file.node,
+            sata_disks: file.sata_disks.unwrap_or_default(),
+            tags: file.tags,
+            notes: file.notes.unwrap_or_default(),
+            managed_by: String::new(),
             placement: SetVmAffinity { nodes, labels, apart_from, together_with },
             limits: VmLimits {
                 iops: file.limits.iops,
@@ -215,6 +227,9 @@ impl From<CreateVm> for VmSpecFile {
             start: (!vm.start).then_some(false),
             protect: unless_default(vm.protection),
             node: vm.node,
+            sata_disks: unless_default(vm.sata_disks),
+            tags: vm.tags,
+            notes: unless_default(vm.notes),
             place: VmSpecFileAffinity { nodes, labels, apart_from, together_with },
             limits: VmSpecFileLimits {
                 iops: vm.limits.iops,
@@ -237,18 +252,23 @@ impl VmSpecFile {
     /// # Errors
     /// The text does not define a VM.
     pub fn parse(text: &str) -> Result<Self, VmSpecFileError> {
-        let parsed = DeTable::parse(text).and_then(|mut table| {
-            for keyword in ["firmware", "watchdog", "priority", "protect"] {
-                if let Some(DeValue::String(word)) = table.get_mut().get_mut(keyword).map(toml::Spanned::get_mut) {
-                    word.to_mut().make_ascii_lowercase();
-                }
-            }
-            Self::deserialize(toml::Deserializer::from(table))
-        });
-        parsed.map_err(|mut error| {
+        DeTable::parse(text).and_then(Self::from_table).map_err(|mut error| {
             error.set_input(Some(text));
             VmSpecFileError(error.to_string().trim_end().to_owned())
         })
+    }
+
+    /// Reads a VM definition that is part of a larger file.
+    ///
+    /// # Errors
+    /// The table does not define a VM.
+    pub fn from_table(mut table: toml::Spanned<DeTable<'_>>) -> Result<Self, toml::de::Error> {
+        for keyword in ["firmware", "watchdog", "priority", "protect"] {
+            if let Some(DeValue::String(word)) = table.get_mut().get_mut(keyword).map(toml::Spanned::get_mut) {
+                word.to_mut().make_ascii_lowercase();
+            }
+        }
+        Self::deserialize(toml::Deserializer::from(table))
     }
 
     /// The inverse of [`Self::parse`].

@@ -36,6 +36,20 @@ pub struct CreateNic {
     /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trunk: Option<String>,
+    /// Device model; `virtio` by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<NicModel>,
+}
+
+/// The device that a guest sees as its NIC.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum NicModel {
+    /// virtio-net.
+    #[default]
+    Virtio,
+    /// Intel 82574L, for guests without virtio drivers. It cannot be hotplugged.
+    E1000e,
 }
 
 /// Firmware that boots a VM without a kernel.
@@ -49,6 +63,8 @@ pub enum Firmware {
     /// UEFI, with its variables on a volume.
     #[serde(alias = "UEFI")]
     Uefi,
+    /// QEMU's BIOS even with `windows`, for a Windows that was installed with a BIOS.
+    SeaBios,
 }
 
 /// Action when a guest hangs and its watchdog expires.
@@ -173,12 +189,24 @@ pub struct CreateVm {
     /// Limits on its resources.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: VmLimits,
+    /// This many of its first disks are SATA disks, for a guest without virtio drivers. They cannot be hotplugged.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sata_disks: u8,
+    /// Up to 16 tags, each 1 to 40 of `a-z 0-9 - _ . + :`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Free text, up to 2,048 bytes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub notes: String,
+    /// The site whose files define it, so that `pollux apply --prune` may delete it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub managed_by: String,
 }
 
 /// Change a VM. Omitted fields stay unchanged; an empty string clears the value.
 ///
-/// `name`, `autostart`, `priority` and `limits` apply immediately. Volumes, firmware, Secure Boot and TPM can only change while
-/// the VM is stopped. All other fields apply at its next start.
+/// `name`, `autostart`, `priority`, `limits`, tags and notes apply immediately. Volumes, firmware, Secure Boot and TPM
+/// can only change while the VM is stopped. All other fields apply at its next start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SetVm {
@@ -209,7 +237,7 @@ pub struct SetVm {
     /// Kernel command line.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub append: Option<String>,
-    /// All NICs. A NIC without a MAC address keeps that of the current NIC at its position.
+    /// All NICs. A NIC without a MAC address or a model keeps that of the current NIC at its position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nics: Option<Vec<CreateNic>>,
     /// MTU of the NICs that have none in `nics`.
@@ -269,6 +297,33 @@ pub struct SetVm {
     /// Changes to the limits on its resources.
     #[serde(skip_serializing_if = "is_default")]
     pub limits: VmLimits,
+    /// This many of its first disks are SATA disks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sata_disks: Option<u8>,
+    /// All tags.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Vec<String>>,
+    /// Tags to add.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub add_tags: Vec<String>,
+    /// Tags to remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub remove_tags: Vec<String>,
+    /// Free text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notes: Option<String>,
+    /// The site whose files define it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed_by: Option<String>,
+}
+
+impl SetVm {
+    /// Pending changes without the settings that were added after 0.3.0.
+    #[must_use]
+    pub fn without_newer_settings(mut self) -> Self {
+        self.nics.iter_mut().flatten().for_each(|nic| nic.model = None);
+        Self { max_vcpus: None, max_memory_mib: None, rng: None, vmgenid: None, sata_disks: None, ..self }
+    }
 }
 
 impl CreateVm {
@@ -279,6 +334,7 @@ impl CreateVm {
             Some(nics) => nics.into_iter().map(|nic| CreateNic { mtu: nic.mtu.or(changes.mtu), ..nic }).collect(),
             None => self.nics.into_iter().map(|nic| CreateNic { mtu: changes.mtu.or(nic.mtu), ..nic }).collect(),
         };
+        let tags = changes.tags.unwrap_or(self.tags).into_iter().chain(changes.add_tags);
         Self {
             name: changes.name.unwrap_or(self.name),
             memory_mib: changes.memory_mib.or(self.memory_mib),
@@ -308,6 +364,10 @@ impl CreateVm {
             protection: changes.protection.unwrap_or(self.protection),
             placement: changes.placement.unwrap_or(self.placement),
             limits: self.limits.with_changes(changes.limits),
+            sata_disks: changes.sata_disks.unwrap_or(self.sata_disks),
+            tags: tags.filter(|tag| !changes.remove_tags.contains(tag)).collect(),
+            notes: changes.notes.unwrap_or(self.notes),
+            managed_by: changes.managed_by.unwrap_or(self.managed_by),
             discs: self.discs,
             start: self.start,
             node: self.node,
@@ -349,6 +409,12 @@ impl CreateVm {
             protection: changed(&self.protection, &new.protection),
             placement: changed(&self.placement, &new.placement),
             limits: self.limits.changes_to(new.limits),
+            sata_disks: changed(&self.sata_disks, &new.sata_disks),
+            tags: changed(&self.tags, &new.tags),
+            notes: changed(&self.notes, &new.notes),
+            managed_by: changed(&self.managed_by, &new.managed_by),
+            add_tags: Vec::new(),
+            remove_tags: Vec::new(),
             mtu: None,
         }
     }
@@ -371,16 +437,20 @@ impl CreateVm {
         self.vcpus.unwrap_or(if self.windows { WINDOWS_VCPUS_DEFAULT } else { VCPUS_DEFAULT })
     }
 
-    /// The firmware: Windows gets UEFI in any case.
+    /// The firmware, BIOS or UEFI. Windows gets UEFI, because a request cannot tell `bios` from the default.
     #[must_use]
     pub const fn firmware(&self) -> Firmware {
-        if self.windows { Firmware::Uefi } else { self.firmware }
+        match self.firmware {
+            Firmware::Bios if self.windows => Firmware::Uefi,
+            Firmware::Bios | Firmware::SeaBios => Firmware::Bios,
+            Firmware::Uefi => Firmware::Uefi,
+        }
     }
 
     /// True if the VM gets Secure Boot.
     #[must_use]
     pub fn has_secure_boot(&self) -> bool {
-        self.secure_boot.unwrap_or(self.windows)
+        self.secure_boot.unwrap_or(self.windows && self.firmware() == Firmware::Uefi)
     }
 
     /// True if the VM gets a screen.

@@ -140,6 +140,15 @@ pub struct VolumeView {
     pub restore: Option<VolumeRestoreView>,
     /// Time at which it was created.
     pub created: u64,
+    /// The tags of its VM; without one, those of its last VM or its own.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// The site whose files define it; empty: none.
+    #[serde(default)]
+    pub managed_by: String,
+    /// The image that it belongs to, which makes it read-only.
+    #[serde(default)]
+    pub image: Option<String>,
 }
 
 /// The last comparison of a volume's replicas.
@@ -178,6 +187,9 @@ pub struct CreateVolume {
     pub size_bytes: u64,
     /// One replica in each of these pools (`NODE:POOL`), one to three.
     pub pools: Vec<String>,
+    /// The site whose files define it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub managed_by: String,
 }
 
 /// Enlarge a volume.
@@ -261,4 +273,7 @@ pub struct DiskView {
     /// Serial number in the guest: Linux calls the disk `/dev/disk/by-id/virtio-SERIAL`.
     #[serde(default)]
     pub serial: String,
+    /// True for a SATA disk, which Linux calls `/dev/disk/by-id/ata-QEMU_HARDDISK_SERIAL`.
+    #[serde(default)]
+    pub sata: bool,
 }

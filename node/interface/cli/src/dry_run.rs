@@ -20,6 +20,14 @@ pub(crate) struct DryRunAndRevisionArgs {
 }
 
 impl DryRunAndRevisionArgs {
+    /// Fails if one of these options is given together with `other`.
+    pub(crate) fn refuse_with(&self, other: &str) -> Result<(), CliError> {
+        if self.dry_run || self.if_revision.is_some() {
+            return Err(CliError::usage(format!("--dry-run and --if-revision need the name of a VM, not {other}")));
+        }
+        Ok(())
+    }
+
     /// Returns the changed VM, or prints the plan of a dry run. Without options it awaits `unconditional`, a request
     /// that older daemons understand, too.
     pub(crate) async fn apply(
@@ -90,7 +98,7 @@ pub(crate) fn describe(name: &str, plan: &VmPlan) -> String {
 }
 
 /// A setting's JSON value as short text, such as `bridge=br0`.
-fn setting_text(json: &str) -> String {
+pub(crate) fn setting_text(json: &str) -> String {
     fn text(value: &Value) -> String {
         let joined = match value {
             Value::String(text) => text.clone(),

@@ -15,6 +15,7 @@
 //! It must never depend on the daemon's packages, such as VMs, the log or QEMU: whatever a user can do must also be
 //! possible through the API.
 
+mod apply;
 mod backup;
 mod bandwidth_arg;
 mod chaos;
@@ -26,6 +27,7 @@ mod events;
 mod exit;
 mod fullscreen_detection;
 mod healing_table;
+mod image;
 mod in_process_commands;
 mod lab;
 mod list_filter;
@@ -46,6 +48,7 @@ mod protection_loss;
 mod remote;
 mod repo;
 mod snapshot;
+mod sso;
 mod stale_reads;
 mod suggest;
 mod support_bundle;
@@ -142,6 +145,12 @@ enum CliCommand {
     /// Volumes: virtual disks with up to three replicas.
     #[command(subcommand, arg_required_else_help = true)]
     Volume(volume::VolumeSubcommand),
+    /// Images: cloud images, ISOs and templates for new VMs.
+    #[command(subcommand, arg_required_else_help = true, after_help = image::EXAMPLES)]
+    Image(image::ImageSubcommand),
+    /// Make VMs, volumes, images and backup jobs match a file or a directory.
+    #[command(after_help = apply::EXAMPLES)]
+    Apply(apply::ApplyArgs),
     /// Snapshots of disks: take, list, roll back, clone.
     #[command(subcommand, arg_required_else_help = true)]
     Snapshot(snapshot::SnapshotSubcommand),
@@ -154,6 +163,9 @@ enum CliCommand {
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
     User(user::UserSubcommand),
+    /// Single sign-on to the web UI, through an OpenID provider.
+    #[command(subcommand, arg_required_else_help = true, after_help = sso::EXAMPLES)]
+    Sso(sso::SsoSubcommand),
     /// Notifications by mail and webhook about problems and automatic actions.
     #[command(subcommand, arg_required_else_help = true, after_help = notify::EXAMPLES)]
     Notify(notify::NotifySubcommand),
@@ -278,9 +290,12 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Vm(verb) => Box::pin(vm::run(&context, verb)).await,
         CliCommand::Pool(verb) => pool::run(&context, verb).await,
         CliCommand::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
+        CliCommand::Image(verb) => Box::pin(image::run(&context, verb)).await,
+        CliCommand::Apply(verb) => Box::pin(apply::run(&context, verb)).await,
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
         CliCommand::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
         CliCommand::Repo(verb) => Box::pin(repo::run(&context, verb)).await,
+        CliCommand::Sso(verb) => Box::pin(sso::run(&context, verb)).await,
         CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,
         CliCommand::Notify(verb) => Box::pin(notify::run(&context, verb)).await,
         CliCommand::Op(verb) => op::run(&context, verb).await,

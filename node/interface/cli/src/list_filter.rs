@@ -12,10 +12,13 @@ pub(crate) struct ListFilterArgs {
     /// List only those on this node.
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
+    /// List only those with this tag; if repeated, with all of them.
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
 }
 
 impl From<ListFilterArgs> for ListQuery {
-    fn from(ListFilterArgs { name, node }: ListFilterArgs) -> Self {
-        Self { name, node, ..Self::default() }
+    fn from(ListFilterArgs { name, node, tags }: ListFilterArgs) -> Self {
+        Self { name, node, tag: (!tags.is_empty()).then(|| tags.join(",")), ..Self::default() }
     }
 }

@@ -28,6 +28,7 @@ enum CompletableObjectKind {
     Operation,
     Repository,
     BackupJob,
+    Image,
 }
 
 /// Completions for the end of this command line, one per line; `None` if no object name belongs there.
@@ -57,6 +58,7 @@ async fn list_names(client: &ApiClient, kind: CompletableObjectKind) -> Result<V
         CompletableObjectKind::Volume => client.volumes().await?.into_iter().map(|volume| volume.name).collect(),
         CompletableObjectKind::Repository => client.repositories().await?.into_iter().map(|it| it.name).collect(),
         CompletableObjectKind::BackupJob => client.backup_jobs().await?.into_iter().map(|job| job.name).collect(),
+        CompletableObjectKind::Image => client.images().await?.into_iter().map(|image| image.name).collect(),
         CompletableObjectKind::Operation => {
             client.operations().await?.iter().map(|operation| short(&operation.id).to_owned()).collect()
         }
@@ -117,6 +119,8 @@ fn argument_kind(path: &[&str], argument: &Arg) -> Option<CompletableObjectKind>
         ("VOLUME", _) => Some(CompletableObjectKind::Volume),
         ("REPOSITORY", _) if verb != "add" => Some(CompletableObjectKind::Repository),
         ("JOB", _) if !makes => Some(CompletableObjectKind::BackupJob),
+        ("IMAGE", _) => Some(CompletableObjectKind::Image),
+        ("NAME", "image") if verb != "add" => Some(CompletableObjectKind::Image),
         ("ID", "op") => Some(CompletableObjectKind::Operation),
         ("NAME", "vm") if argument.get_long() == Some("volume") => Some(CompletableObjectKind::Volume),
         ("NAME", _) if makes || !argument.is_positional() => None,

@@ -1,6 +1,6 @@
 //! `pollux notify`: channels that are told about problems and automatic actions.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 use pollux_api::{AddNotifyChannel, NotifyChannelView};
@@ -73,7 +73,10 @@ pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<
     let (client, format) = (&context.client, context.format);
     match verb {
         NotifySubcommand::Add(NotifyAddArgs { name, mail, smtp, from, smtp_user, smtp_password_file, webhook }) => {
-            let smtp_password = smtp_password_file.as_deref().map(read_password).transpose()?;
+            let smtp_password = smtp_password_file
+                .as_deref()
+                .map(|path| text_file_encoding::read_password(path, "the password"))
+                .transpose()?;
             let channel = client
                 .add_channel(&AddNotifyChannel { name, mail, smtp, from, smtp_user, smtp_password, webhook })
                 .await?;
@@ -89,14 +92,6 @@ pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<
             show(format, &client.remove_channel(&name).await?, |_| format!("channel {name} is removed\n"))
         }
     }
-}
-
-fn read_password(path: &Path) -> Result<String, CliError> {
-    let text = text_file_encoding::read_small_file(path, "the password")?;
-    let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
-    line.ok_or_else(|| {
-        CliError::usage(format!("cannot read the password from {}: its first line is empty", path.display()))
-    })
 }
 
 fn channel_table(channels: &[NotifyChannelView]) -> String {

@@ -17,6 +17,11 @@ pub(crate) async fn select_pools(client: &ApiClient, named: &[String]) -> Result
     select_from(&client.pools().await?, named)
 }
 
+/// The same, but an empty list stays empty, so that the daemon chooses.
+pub(crate) async fn select_named_pools(client: &ApiClient, named: &[String]) -> Result<Vec<String>, CliError> {
+    if named.is_empty() { Ok(Vec::new()) } else { select_pools(client, named).await }
+}
+
 fn select_from(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, CliError> {
     let (mut chosen, names): (Vec<String>, Vec<String>) = named.iter().cloned().partition(|name| name.contains(':'));
     let mut taken: Vec<&PoolView> = pools.iter().filter(|pool| chosen.contains(&pool.place)).collect();

@@ -9,11 +9,12 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use pollux_api::ReserveUploadRequest;
-use pollux_auth::{ApiKeyWithCaPin, RevokedNodeCertificates};
+use pollux_auth::ApiKeyWithCaPin;
 use pollux_http::{
-    client::{ApiClient, update_revocations},
+    client::ApiClient,
     remote_cluster::{NodeUrl, RemoteCluster},
 };
+use pollux_provision::connection::{connect, default_key_file};
 
 use super::{
     exit::{CliError, CliExit},
@@ -48,7 +49,7 @@ impl RemoteClusterArgs {
         let (source, text) = match env::var("POLLUX_KEY") {
             Ok(key) if self.key_file.is_none() => ("POLLUX_KEY".to_owned(), key),
             Ok(_) | Err(_) => {
-                let file = self.key_file.unwrap_or_else(|| xdg_dir("XDG_CONFIG_HOME", ".config").join("pollux/key"));
+                let file = self.key_file.unwrap_or_else(default_key_file);
                 let source = file.display().to_string();
                 let read = fs::read(&file).map_err(|error| {
                     CliError::usage(format!("--cluster needs a key, but this file cannot be read: {error}"))
@@ -59,30 +60,8 @@ impl RemoteClusterArgs {
             }
         };
         let key = text.parse::<ApiKeyWithCaPin>().map_err(|error| wrong(&source, CliError::invalid(error)))?;
-        let file = xdg_dir("XDG_STATE_HOME", ".local/state").join(format!("pollux/revoked-{}.json", key.cluster()));
-        let known: RevokedNodeCertificates =
-            fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-        let mut remote = RemoteCluster::new(self.cluster, key, known.clone())?;
-        let now = Box::pin(update_revocations(&mut remote)).await;
-        if *now != known
-            && let Err(error) = save(&file, now)
-        {
-            let file = file.display();
-            note(&format!("warning: cannot save the list of removed nodes to {file}: {error}; set XDG_STATE_HOME"));
-        }
-        Ok(remote)
+        Ok(connect(self.cluster, key, |warning| note(&format!("warning: {warning}"))).await?)
     }
-}
-
-fn xdg_dir(variable: &str, in_home: &str) -> PathBuf {
-    env::var_os(variable).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(in_home))).unwrap_or_default()
-}
-
-fn save(file: &Path, list: &RevokedNodeCertificates) -> std::io::Result<()> {
-    file.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = file.with_extension(std::process::id().to_string());
-    fs::write(&new, serde_json::to_vec(list)?)?;
-    fs::rename(new, file)
 }
 
 /// Returns the daemon's path for the local file at the absolute `path`. For a remote daemon, uploads the file first.

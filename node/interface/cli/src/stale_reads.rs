@@ -4,7 +4,7 @@ use pollux_http::client::ResponseStaleness;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{CliCommand, cluster, exit::CliError, node, op, output::format_ms, pool, snapshot, vm, volume};
+use super::{CliCommand, cluster, exit::CliError, image, node, op, output::format_ms, pool, snapshot, vm, volume};
 
 /// Only read-only commands accept stale state.
 pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
@@ -16,13 +16,14 @@ pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
             | CliCommand::Pool(pool::PoolSubcommand::List)
             | CliCommand::Volume(volume::VolumeSubcommand::List(_) | volume::VolumeSubcommand::Show { .. })
             | CliCommand::Snapshot(snapshot::SnapshotSubcommand::List { .. })
+            | CliCommand::Image(image::ImageSubcommand::List | image::ImageSubcommand::Show { .. })
             | CliCommand::Op(op::OperationSubcommand::List | op::OperationSubcommand::Show { .. })
     );
     if reads {
         return Ok(());
     }
     Err(CliError::usage(
-        "--stale only works with `cluster status`, `cluster show`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots and operations",
+        "--stale only works with `cluster status`, `cluster show`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots, images and operations",
     )
     .todo("run the command without --stale; changes and waits need the current state"))
 }

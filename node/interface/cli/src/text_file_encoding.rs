@@ -50,6 +50,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, CliError> {
     }
 }
 
+/// The first line of a file with a secret, which `what` names.
+pub(crate) fn read_password(path: &Path, what: &str) -> Result<String, CliError> {
+    let line = read_small_file(path, what)?.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
+    line.ok_or_else(|| CliError::usage(format!("cannot read {what} from {}: its first line is empty", path.display())))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,6 +24,8 @@ pub(crate) struct UndeleteArgs {
 pub(crate) async fn is_supported(context: &CliContext) -> Result<bool, ApiError> {
     match context.client.deleted().await {
         Err(error) if error.kind == ErrorKind::NotFound || error.code == ErrorCode::UpgradeRequired => Ok(false),
+        // Only newer clusters have users with limits.
+        Err(error) if error.code == ErrorCode::PermissionDenied => Ok(true),
         listed => listed.map(|_| true),
     }
 }

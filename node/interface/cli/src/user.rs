@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use pollux_api::{AddUser, IssuedUserKeyView, RemoteAccessView, SetUserRole, UserRole, UserView};
+use pollux_display::access::rights_of;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -14,6 +15,7 @@ use super::{
 
 pub(crate) const EXAMPLES: &str = "Examples:
   n1# pollux user add backup --role operator    # prints a key, once
+  n1# pollux user add ann --role operator --tag shop --net br0,vlan=20
   pc$ export POLLUX_CLUSTER=n1,n2 POLLUX_KEY=plx_...
   pc$ pollux vm list
 
@@ -45,6 +47,17 @@ impl From<UserRoleArg> for UserRole {
     }
 }
 
+/// The limits of a role.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RoleLimitArgs {
+    /// Limit the role to the VMs and volumes with this tag; repeatable. What the user creates gets the first.
+    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
+    pub(crate) tags: Vec<String>,
+    /// Allow NICs only on this network, such as `br0` or `br0,vlan=20-29`; repeatable.
+    #[arg(long = "net", value_name = "BRIDGE[,vlan=IDS]")]
+    pub(crate) networks: Vec<String>,
+}
+
 /// User commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserSubcommand {
@@ -57,17 +70,27 @@ pub(crate) enum UserSubcommand {
         /// Their role.
         #[arg(long, value_enum)]
         role: UserRoleArg,
+        #[command(flatten)]
+        limits: RoleLimitArgs,
     },
     /// List all users.
     List,
-    /// Change a user's role.
+    /// Change a user's role, or its limits.
     Set {
         /// Name of the user.
         #[arg(value_name = "USER")]
         name: String,
         /// Their role.
-        #[arg(long, value_enum)]
-        role: UserRoleArg,
+        #[arg(long, value_enum, required_unless_present_any = ["tags", "networks", "all_vms", "all_networks"])]
+        role: Option<UserRoleArg>,
+        #[command(flatten)]
+        limits: RoleLimitArgs,
+        /// Lift the limit to tags.
+        #[arg(long, conflicts_with = "tags")]
+        all_vms: bool,
+        /// Lift the limit to networks.
+        #[arg(long, conflicts_with = "networks")]
+        all_networks: bool,
     },
     /// Replace a user's key and print the new one. The old key and its sessions are revoked.
     Key {
@@ -90,14 +113,16 @@ pub(crate) enum UserSubcommand {
 pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<(), CliError> {
     let (client, format) = (&context.client, context.format);
     match verb {
-        UserSubcommand::Add { name, role } => {
-            show_key(context, &client.add_user(&AddUser { name, role: role.into() }).await?).await
+        UserSubcommand::Add { name, role, limits: RoleLimitArgs { tags, networks } } => {
+            show_key(context, &client.add_user(&AddUser { name, role: role.into(), tags, networks }).await?).await
         }
         UserSubcommand::Key { name } => show_key(context, &client.replace_key(&name).await?).await,
         UserSubcommand::List => show(format, &client.users().await?, |users| user_table(users)),
-        UserSubcommand::Set { name, role } => {
-            let user = client.set_user(&name, &SetUserRole { role: role.into() }).await?;
-            show(format, &user, |user| format!("user {name} is {} now\n", user.role))
+        UserSubcommand::Set { name, role, limits, all_vms, all_networks } => {
+            let changed = |new: Vec<String>, lifted: bool| (lifted || !new.is_empty()).then_some(new);
+            let (tags, networks) = (changed(limits.tags, all_vms), changed(limits.networks, all_networks));
+            let user = client.set_user(&name, &SetUserRole { role: role.map(Into::into), tags, networks }).await?;
+            show(format, &user, |user| format!("user {name} is {} now\n", rights_of(user)))
         }
         UserSubcommand::Remove { name } => {
             show(format, &client.remove_user(&name).await?, |_| format!("user {name} is removed\n"))
@@ -116,8 +141,11 @@ pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<()
 }
 
 fn user_table(users: &[UserView]) -> String {
-    let row = |user: &UserView| [user.name.clone(), user.role.to_string(), format_time(user.key_since)];
-    table(["USER", "ROLE", "KEY SINCE"], &[], users.iter().map(row))
+    let row = |user: &UserView| {
+        let since = if user.single_sign_on { "single sign-on".to_owned() } else { format_time(user.key_since) };
+        [user.name.clone(), user.role.to_string(), since, user.tags.join(","), user.networks.join(" ")]
+    };
+    table(["USER", "ROLE", "KEY SINCE", "TAGS", "NETWORKS"], &[], users.iter().map(row))
 }
 
 fn ports(access: &RemoteAccessView) -> String {
@@ -125,7 +153,7 @@ fn ports(access: &RemoteAccessView) -> String {
         let closed = || format!("closed: {}", port.shut.as_deref().unwrap_or_default());
         [port.node.clone(), port.url.clone().unwrap_or_else(closed)]
     });
-    let you = access.caller.iter().map(|user| format!("you are {}, {}\n", user.name, user.role));
+    let you = access.caller.iter().map(|user| format!("you are {}, {}\n", user.name, rights_of(user)));
     let authority = access.fingerprint.iter().map(|it| format!("SHA-256 of the CA certificate:\n  {it}\n"));
     table(["NODE", "ADDRESS"], &[], rows) + &you.chain(authority).collect::<String>()
 }
@@ -133,7 +161,7 @@ fn ports(access: &RemoteAccessView) -> String {
 /// Prints the key first, so that no later failure can lose it.
 async fn show_key(context: &CliContext, created: &IssuedUserKeyView) -> Result<(), CliError> {
     show(context.format, created, |IssuedUserKeyView { user, key }| {
-        let account = list([("user", user.name.clone()), ("role", user.role.to_string())]);
+        let account = list([("user", user.name.clone()), ("role", rights_of(user))]);
         format!("{account}\nThe key, which is not shown again:\n{key}\n")
     })?;
     let until = Instant::now() + OPEN_TIMEOUT;

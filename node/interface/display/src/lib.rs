@@ -2,6 +2,7 @@
 //!
 //! **In:** API views. **Out:** text. It must depend only on the API types.
 
+pub mod access;
 pub mod backup;
 pub mod operation;
 pub mod units;

@@ -176,6 +176,9 @@ pub fn pending_changes(next: &SetVm) -> String {
         path("initrd", initrd),
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
         nic_list,
+        next.sata_disks.map(|count| {
+            if count == 0 { "only virtio disks".to_owned() } else { format!("{count} of its disks on SATA") }
+        }),
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
         next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
         next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
@@ -204,10 +207,19 @@ pub fn describe_limits(limits: &pollux_api::VmLimits) -> String {
 
 /// A NIC's address, bridge, VLANs and MTU.
 #[must_use]
-pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {
+pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk, model }: &NicView) -> String {
     let bridge = bridge_and_vlans(bridge, *vlan, trunk.as_deref());
     let wide = if *mtu == DEFAULT_MTU { String::new() } else { format!(", MTU {mtu}") };
-    format!("{mac} on {bridge}{wide}")
+    let model = if *model == pollux_api::NicModel::E1000e { ", e1000e" } else { "" };
+    format!("{mac} on {bridge}{wide}{model}")
+}
+
+/// A NIC that does not exist yet.
+#[must_use]
+pub fn describe_nic_request(nic: &pollux_api::CreateNic) -> String {
+    let model = if nic.model == Some(pollux_api::NicModel::E1000e) { "e1000e" } else { "virtio" };
+    let mac = nic.mac.as_ref().map(|mac| format!(" {mac}")).unwrap_or_default();
+    format!("{model}{mac} on {}", bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref()))
 }
 
 /// The names of all its volumes.

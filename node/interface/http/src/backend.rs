@@ -1,11 +1,14 @@
 //! The API's interface to the daemon.
 
+use std::time::Duration;
+
 use axum::body::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
 use pollux_api::{
     ApiError, DeleteVm, DeleteVolume, EventsQuery, EventsView, ListQuery, VmSerialConsoleLog,
     console::ConsoleStartPosition,
 };
+use pollux_auth::ApiKeySecret;
 use tokio::sync::watch;
 
 use super::{
@@ -48,7 +51,7 @@ verbs!(parts);
 /// The daemon's interface to the API server: the table's verbs and the special cases. Each returns within
 /// [`pollux_api::REQUEST_MS_MAX`]; a write returns once committed, not once it takes effect. The server implements long
 /// polls by repeating a read whenever [`ApiBackend::changes`] fires.
-pub trait ApiBackend: Verbs {
+pub trait ApiBackend: Verbs + SignIn {
     /// Fires whenever a view may have changed on this node: the applied state, a VM's runtime, progress. Changes on
     /// other nodes are polled every [`super::REREAD_MS`] milliseconds.
     fn changes(&self) -> watch::Receiver<u64>;
@@ -106,12 +109,54 @@ pub trait ApiBackend: Verbs {
         content: BoxStream<'static, std::io::Result<Bytes>>,
     ) -> BoxFuture<'a, Result<UploadedFileView, ApiError>>;
 
-    /// The user whose key has this hash, as far as this node knows.
-    fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView>;
+    /// Receives the disks of an import, without an overall timeout. Returns once they are written.
+    fn fill_transfer<'a>(
+        &'a self,
+        id: &'a str,
+        content: BoxStream<'static, std::io::Result<Bytes>>,
+    ) -> BoxFuture<'a, Result<ImportExportJobView, ApiError>>;
 
     /// The revoked certificates, as far as this node knows.
     fn revocations(&self) -> pollux_auth::RevokedNodeCertificates;
 
     /// The metrics of this node, in the text form of Prometheus.
     fn metrics(&self) -> BoxFuture<'_, Result<String, ApiError>>;
+}
+
+/// Keys, and the browser sessions that all nodes accept. Keys and cookies are passed as their SHA-256.
+pub trait SignIn {
+    /// The user with this key, as far as this node knows.
+    fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView>;
+
+    /// The ID of the VM with this name.
+    fn vm_id(&self, name: &str) -> Option<u64>;
+
+    /// False if the user is limited to tags, and this VM has none of them.
+    fn may_see_vm(&self, user: &UserView, vm: u64) -> bool;
+
+    /// The key for which a session stands, as far as this node knows.
+    fn key_of_session(&self, cookie: &[u8; 32]) -> Option<[u8; 32]>;
+
+    /// Fails without a quorum, and while some nodes run a version without such sessions.
+    fn begin_session(&self, cookie: [u8; 32], key: [u8; 32], lifetime: Duration)
+    -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Ends a session on all nodes.
+    fn end_session(&self, cookie: [u8; 32]) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// True if users can sign in at an OpenID provider.
+    fn has_provider(&self) -> bool;
+
+    /// The provider's page to which the browser goes. Only the browser keeps the secret of its `attempt`.
+    fn provider_address(&self, attempt: ApiKeySecret, callback: String) -> BoxFuture<'_, Result<String, ApiError>>;
+
+    /// Begins a session for the user whom the provider has sent back with this query. Returns their name.
+    fn begin_provider_session(
+        &self,
+        attempt: ApiKeySecret,
+        callback: String,
+        query: String,
+        cookie: [u8; 32],
+        lifetime: Duration,
+    ) -> BoxFuture<'_, Result<String, ApiError>>;
 }

@@ -27,12 +27,32 @@ pub fn with_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
     run_as(current(), work)
 }
 
-/// Requires at least this role for `what`.
+/// Propagates this task's user to work that runs on another thread.
+pub(crate) fn bind<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let user = current();
+    move || CALLER.sync_scope(user, work)
+}
+
+/// True if this task's user may know of an object. `has_tag` tells which tags it has.
+pub fn may_see(has_tag: impl Fn(&str) -> bool) -> bool {
+    let covers = |user: &UserView| user.tags.is_empty() || user.tags.iter().any(|tag| has_tag(tag));
+    CALLER.try_with(|user| user.as_ref().is_none_or(covers)).unwrap_or(true)
+}
+
+/// Requires at least this role, without limits, for `what`.
 ///
 /// # Errors
 /// [`ErrorCode::PermissionDenied`].
 pub fn require_role(min_role: UserRole, what: &str) -> Result<(), ApiError> {
-    current().map_or(Ok(()), |user| check_role(&user, min_role, what))
+    current().map_or(Ok(()), |user| check_role(&user, min_role, what).and_then(|()| check_unlimited(&user, what)))
+}
+
+pub(crate) fn check_unlimited(user: &UserView, what: &str) -> Result<(), ApiError> {
+    if !user.is_limited() {
+        return Ok(());
+    }
+    let message = format!("user {} is limited to some VMs or networks, and cannot {what}", user.name);
+    Err(ApiError::new(ErrorCode::PermissionDenied, message).todo("ask a user without limits"))
 }
 
 pub(crate) fn check_role(user: &UserView, min_role: UserRole, what: &str) -> Result<(), ApiError> {

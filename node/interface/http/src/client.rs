@@ -319,9 +319,34 @@ impl ApiClient {
     ) -> Result<UploadedFileView, ApiError> {
         let (path, stream) = (format!("/v1/uploads/{}", segment(&upload.id)), self.connect().await?);
         let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
-        let request = with_body(request, &path, Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)))?;
-        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_response(false, error))?;
-        if reply.status.is_success() { parse(&reply) } else { Err(self.response_error(&path, &reply)) }
+        self.put(stream, request, &path, Body::from_stream(ReaderStream::with_capacity(content, 256 << 10))).await
+    }
+
+    /// Sends the disks of an import, however long that takes.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn fill_transfer(
+        &self,
+        id: u64,
+        mut content: tokio::sync::mpsc::Receiver<Bytes>,
+    ) -> Result<ImportExportJobView, ApiError> {
+        let (path, stream) = (format!("/v1/transfers/{id}/content"), self.connect().await?);
+        let body = Body::from_stream(futures::stream::poll_fn(move |cx| content.poll_recv(cx)).map(io::Result::Ok));
+        self.put(stream, self.request(Method::PUT, &path), &path, body).await
+    }
+
+    async fn put<T: DeserializeOwned>(
+        &self,
+        stream: Box<dyn Duplex>,
+        head: Builder,
+        path: &str,
+        body: Body,
+    ) -> Result<T, ApiError> {
+        let reply = Box::pin(exchange(stream, with_body(head, path, body)?))
+            .await
+            .map_err(|error| self.no_response(false, error))?;
+        if reply.status.is_success() { parse(&reply) } else { Err(self.response_error(path, &reply)) }
     }
 
     /// The node's metrics, in the text form of Prometheus.

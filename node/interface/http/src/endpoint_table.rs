@@ -45,11 +45,13 @@ macro_rules! verbs {
             Changes {
                 Operator Write POST "/v1/vms/{name}/set" set_vm(name): SetVm -> VmView, "Change a VM";
                 Viewer Read GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
+                Viewer Read GET "/v1/vm-definitions" vm_definitions() -> Vec<VmDefinition>, "The definitions of all VMs";
                 Operator Write POST "/v1/vms/{name}/apply" apply_vm(name): ApplyVm -> VmPlan, "Change a VM conditionally, or as a dry run";
                 Operator Query POST "/v1/vm-plans" plan_vm(): PlanVm -> VmPlan, "Dry run of creating a VM";
                 // Not a parameter of the real requests: an older daemon would ignore it on some, and make the change.
                 Operator Query POST "/v1/vms/{name}/device-plans" plan_devices(name): PlanDevices -> VmPlan, "Dry run of adding or removing disks, NICs and ISOs";
                 Operator Start POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
+                Operator SlowWrite POST "/v1/vm-actions" bulk_action(): BulkAction -> Vec<BulkResult>, "Start, stop, restart, change or migrate many VMs";
                 Operator Write POST "/v1/vms/{name}/grow" grow_vm(name): GrowVm -> VmView, "Add vCPUs or memory to a running VM";
                 Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
                 Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
@@ -101,6 +103,20 @@ macro_rules! verbs {
                 Viewer LocalWatch GET "/v1/verifications/{node}/{id}" verification/verification_after(node, id) -> VerificationView, "One comparison";
             }
 
+            "Images, and imports whose disks the client sends."
+            Images {
+                Viewer Read GET "/v1/images" images() -> Vec<ImageView>, "All images";
+                Viewer Read GET "/v1/images/{name}" image(name) -> ImageView, "One image";
+                Operator SlowCreate POST "/v1/images" add_image(): AddImage -> ImageView, "Turn a volume or a stopped VM into an image";
+                Admin Write DELETE "/v1/images/{name}" delete_image(name) -> ImageView, "Delete an image; the VMs that were made from it stay";
+                Operator SlowCreate POST "/v1/images/{name}/vms" vm_from_image(name): VmFromImage -> VmView, "Create a VM from an image";
+                Operator Query POST "/v1/images/{name}/vm-plans" plan_vm_from_image(name): VmFromImage -> VmPlan, "Dry run of creating a VM from an image";
+                Operator SlowCreate POST "/v1/images/{name}/volumes" volume_from_image(name): VolumeFromImage -> VolumeView, "Create a volume from an image";
+                Operator Start POST "/v1/image-imports" import_image(): ImportImage -> ImportExportJobView, "Import an image, whose content follows";
+                Operator Start POST "/v1/vm-imports" import_machine(): ImportMachine -> ImportExportJobView, "Import a VM, whose disks follow";
+                Operator Query POST "/v1/vm-import-plans" plan_machine_import(): ImportMachine -> VmPlan, "Dry run of importing a VM";
+            }
+
             "Snapshots."
             Snapshots {
                 Viewer LocalRead GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
@@ -141,6 +157,7 @@ macro_rules! verbs {
             BackupJobs {
                 Viewer LocalRead GET "/v1/backup-jobs" backup_jobs() -> Vec<BackupJobView>, "All backup jobs";
                 Admin Create POST "/v1/backup-jobs" create_backup_job(): CreateBackupJob -> BackupJobView, "Create a backup job";
+                Viewer Query POST "/v1/backup-job-plans" plan_backup_job(): CreateBackupJob -> BackupJobView, "Dry run of creating a backup job; `vms` may be omitted";
                 Admin Write POST "/v1/backup-jobs/{name}/set" set_backup_job(name): SetBackupJob -> BackupJobView, "Change a backup job";
                 Admin Start POST "/v1/backup-jobs/{name}/run" run_backup_job(name) -> BackupJobView, "Run a backup job now";
                 Admin Write DELETE "/v1/backup-jobs/{name}" delete_backup_job(name) -> BackupJobView, "Delete a backup job; its backups stay";
@@ -166,9 +183,18 @@ macro_rules! verbs {
                 Viewer LocalRead GET "/v1/access" access() -> RemoteAccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
                 Admin Read GET "/v1/users" users() -> Vec<UserView>, "All users";
                 Admin Create POST "/v1/users" add_user(): AddUser -> IssuedUserKeyView, "Add a user; the first one enables the HTTPS API";
-                Admin Write POST "/v1/users/{name}/set" set_user(name): SetUserRole -> UserView, "Change a user's role";
+                Admin Write POST "/v1/users/{name}/set" set_user(name): SetUserRole -> UserView, "Change a user's role, or its limits";
                 Admin Write POST "/v1/users/{name}/key" replace_key(name) -> IssuedUserKeyView, "Issue a new key to a user; the old one and its sessions are revoked";
                 Admin Write DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
+            }
+
+            "Sign-in through an OpenID provider."
+            SingleSignOn {
+                Admin Read GET "/v1/sso" single_sign_on() -> SingleSignOnView, "The OpenID provider, and the roles of its groups";
+                Admin Write POST "/v1/sso" set_provider(): SetOidcProvider -> SingleSignOnView, "Set the OpenID provider";
+                Admin Write DELETE "/v1/sso" remove_provider() -> SingleSignOnView, "Disable single sign-on";
+                Admin Write POST "/v1/sso/grant" grant_group_role(): GrantGroupRole -> SingleSignOnView, "Give a role to a group";
+                Admin Write POST "/v1/sso/revoke" revoke_group_role(): RevokeGroupRole -> SingleSignOnView, "Take the role from a group";
             }
 
             "Notifications by mail and webhook."
@@ -196,20 +222,21 @@ pub(crate) use verbs;
 /// The types that expansions of the table need.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
-        AbortChaosRequest, AcceptStaleReplicaRequest, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
+        AbortChaosRequest, AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
         AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
-        BackupView, BalanceVmsRequest, ChaosView, CloneSnapshot, ClusterSettingsView, ClusterView,
-        ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan,
-        EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrowVm, GrowVolume, HealingView,
-        ImportExportJobView, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
-        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
-        NotifyChannelView, OperationView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight,
-        PreflightView, ProveBackup, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView,
-        RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView, RepositoryView,
-        ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, SetBackupJob,
-        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetRepository, SetUserRole, SetVm,
-        SetVmAffinity, SetVmProtectionRequest, SetVolume, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm,
-        StopVm, TakeBack, Undelete, UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository,
-        VerifyVolume, VmDefinition, VmPlan, VmView, VolumeView,
+        BackupView, BalanceVmsRequest, BulkAction, BulkResult, ChaosView, CloneSnapshot, ClusterSettingsView,
+        ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm, CreateVolume, DrainNode,
+        DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrantGroupRole, GrowVm,
+        GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume,
+        InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView, LoadBalancePlanView,
+        LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView, PlacementExplanationView,
+        PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup, RecoverySheetView, RecycleBinView,
+        ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume,
+        RepositoryCheckView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
+        RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest,
+        SetNodeRack, SetOidcProvider, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest,
+        SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack,
+        Undelete, UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume,
+        VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

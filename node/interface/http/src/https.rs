@@ -6,8 +6,10 @@
 
 mod audit;
 mod auth;
+mod cookies;
 mod limits;
 mod sessions;
+mod single_sign_on;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,7 +24,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use self::auth::WebUi;
+pub use self::auth::{SignInPage, WebUi};
 use super::{
     ApiBackend, routes,
     server::{ACCEPT_PAUSE_MS, finish_requests, serve_connection},

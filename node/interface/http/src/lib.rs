@@ -25,6 +25,7 @@ pub mod console;
 mod dispatch;
 mod endpoint_table;
 pub mod https;
+mod limited_users;
 mod openapi;
 pub mod remote_cluster;
 mod routes;
@@ -32,10 +33,11 @@ pub mod server;
 mod unix_socket_listener;
 
 pub use backend::{
-    ApiBackend, BackupJobs, Backups, Changes, Chaos, Cluster, Hosts, Notifications, RecycleBin, Repositories,
-    ResourceUsage, Snapshots, Storage, Users, Verbs,
+    ApiBackend, BackupJobs, Backups, Changes, Chaos, Cluster, Hosts, Images, Notifications, RecycleBin, Repositories,
+    ResourceUsage, SignIn, SingleSignOn, Snapshots, Storage, Users, Verbs,
 };
 pub use dispatch::{ErrorResponse, HandlerResult, blocking, read};
+pub use limited_users::is_open_to_limited_users;
 pub use routes::{documented_routes, openapi_document, required_roles, table};
 
 /// Default path of the daemon's socket.

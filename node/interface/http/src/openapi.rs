@@ -18,6 +18,8 @@ pub(crate) struct ApiRoute {
     /// The minimum role of a remote caller.
     pub(crate) min_role: UserRole,
     pub(crate) summary: &'static str,
+    /// The status of a success.
+    pub(crate) status: &'static str,
     pub(crate) query: Option<SchemaFn>,
     /// The type of its body, if it has one.
     pub(crate) body: &'static [SchemaFn],
@@ -28,7 +30,17 @@ pub(crate) struct ApiRoute {
 impl ApiRoute {
     /// The base for a route without a query or body, which responds with text.
     pub(crate) const fn new(method: &'static str, path: &'static str, min_role: UserRole, serve: HandlerFn) -> Self {
-        Self { method, path, min_role, summary: "", query: None, body: &[], response: ApiResponseFormat::Text, serve }
+        Self {
+            method,
+            path,
+            min_role,
+            summary: "",
+            status: "200",
+            query: None,
+            body: &[],
+            response: ApiResponseFormat::Text,
+            serve,
+        }
     }
 }
 
@@ -46,6 +58,17 @@ pub(crate) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schem
 /// The query type for this kind of verb.
 pub(crate) const fn query(kind: ApiCallSemantics) -> Option<SchemaFn> {
     if kind.reads() { Some(schema_of::<ReadQuery>) } else { None }
+}
+
+/// The status with which this kind of verb succeeds.
+pub(crate) const fn status(kind: ApiCallSemantics) -> &'static str {
+    if matches!(kind, ApiCallSemantics::Create | ApiCallSemantics::SlowCreate) {
+        "201"
+    } else if matches!(kind, ApiCallSemantics::Start) {
+        "202"
+    } else {
+        "200"
+    }
 }
 
 /// The whole document.
@@ -66,7 +89,7 @@ pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a ApiRoute>) -> Value 
             "description": "Served by each node on its socket, /run/pollux/api.sock, and to users with a key on port 7443; `x-pollux-role` has the role that each call needs there. Within /v1 fields are only added; clients ignore those they do not know.",
             "license": { "name": "Apache-2.0" },
         },
-        "servers": [{ "url": "http://pollux" }],
+        "servers": [{ "url": "/", "description": "The node that serves this document" }],
         "paths": paths,
         "components": { "schemas": schemas, "securitySchemes": { "key": { "type": "http", "scheme": "bearer" } } },
         "security": [{}, { "key": [] }],
@@ -83,14 +106,17 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
         "content": { "application/json": { "schema": schema_of::<ApiError>(generator) } },
     });
     let (status, good) = match route.response {
-        ApiResponseFormat::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
-        ApiResponseFormat::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
+        ApiResponseFormat::Json(describe) => {
+            (route.status, json!({ "application/json": { "schema": describe(generator) } }))
+        }
+        ApiResponseFormat::Text => (route.status, json!({ "text/plain": { "schema": { "type": "string" } } })),
         ApiResponseFormat::Console => ("101", json!({})),
     };
     let mut operation = json!({
         "operationId": operation_id(route.method, route.path),
         "summary": route.summary,
         "x-pollux-role": route.min_role,
+        "x-pollux-limited-users": crate::is_open_to_limited_users(route.method, route.path),
         "parameters": parameters,
         "responses": { status: { "description": "Done, or accepted", "content": good }, "4XX": failure, "5XX": failure },
     });
@@ -139,7 +165,7 @@ mod tests {
     fn fields_have_their_descriptions() {
         let vcpus = &openapi_document()["components"]["schemas"]["CreateVm"]["properties"]["vcpus"];
         assert_eq!(vcpus["description"], "Number of vCPUs; by default 1, with `windows` 2.");
-        let parameters = openapi_document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
+        let parameters = openapi_document()["paths"]["/v1/vms/{name}"]["get"]["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|parameter| parameter["name"] == "wait_ms" && parameter["in"] == "query"));
     }
 

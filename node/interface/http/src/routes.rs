@@ -4,12 +4,13 @@ use std::sync::{Arc, LazyLock};
 
 use axum::{
     Router,
+    body::Bytes,
     extract::{DefaultBodyLimit, Path, Query, Request, State, rejection::QueryRejection},
     http::{HeaderName, HeaderValue, Method, StatusCode, header},
     response::IntoResponse,
     routing::{MethodFilter, delete, get, on, put},
 };
-use futures::StreamExt;
+use futures::{StreamExt, stream::BoxStream};
 use pollux_api::{
     ApiError, BACKUP_DISK_PROTOCOL, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery,
     EventsView, LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
@@ -52,6 +53,7 @@ macro_rules! routes {
             path: $path,
             min_role: UserRole::$least,
             summary: $what,
+            status: openapi::status(ApiCallSemantics::$role),
             query: openapi::query(ApiCallSemantics::$role),
             body: &[$(schema_of::<$takes>)?],
             response: ApiResponseFormat::Json(schema_of::<$answer>),
@@ -134,6 +136,11 @@ const SPECIAL_ROUTES: &[ApiRoute] = &[
         summary: "Send the content of an upload",
         response: ApiResponseFormat::Json(schema_of::<UploadedFileView>),
         ..ApiRoute::new("PUT", "/v1/uploads/{id}", UserRole::Operator, || put(fill_upload))
+    },
+    ApiRoute {
+        summary: "Send the disks of an import, in the format that docs/import.md describes",
+        response: ApiResponseFormat::Json(schema_of::<ImportExportJobView>),
+        ..ApiRoute::new("PUT", "/v1/transfers/{id}/content", UserRole::Operator, || put(fill_transfer))
     },
     ApiRoute {
         summary: "The node's metrics in the Prometheus text format",
@@ -262,10 +269,23 @@ async fn delete_volume(
 }
 
 async fn fill_upload(State(context): ServerState, Path(id): Path<String>, request: Request) -> HandlerResult {
-    let content = request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
-    let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
-    let upload = filled.ok_or_else(|| ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping"))??;
-    json(StatusCode::OK, &upload)
+    receive(&context, context.backend.fill_upload(&id, content_of(request))).await
+}
+
+async fn fill_transfer(State(context): ServerState, Path(id): Path<String>, request: Request) -> HandlerResult {
+    receive(&context, context.backend.fill_transfer(&id, content_of(request))).await
+}
+
+fn content_of(request: Request) -> BoxStream<'static, std::io::Result<Bytes>> {
+    request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other)).boxed()
+}
+
+async fn receive<T: serde::Serialize>(
+    context: &ApiServerContext,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> HandlerResult {
+    let received = context.stop.run_until_cancelled(work).await;
+    json(StatusCode::OK, &received.ok_or_else(|| ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping"))??)
 }
 
 async fn vm_log(ctx: ApiRequestContext, Path(name): Path<String>) -> HandlerResult {

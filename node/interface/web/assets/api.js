@@ -33,7 +33,7 @@ function parseResponse(status, text) {
 /** Sends `request`, such as "POST /v1/vms/web/stop", and returns the response. */
 export async function call(request, body, headers = {}) {
   const [method, path] = request.split(" ");
-  const limit = path.startsWith("/v1/snapshots") ? CLONE_TIMEOUT_MS : RESPONSE_TIMEOUT_MS;
+  const limit = /^\/v1\/(snapshots|images|vm-actions)/.test(path) ? CLONE_TIMEOUT_MS : RESPONSE_TIMEOUT_MS;
   const options = { method, headers, signal: AbortSignal.timeout(limit) };
   if (method === "POST") {
     options.body = JSON.stringify(body ?? {});

@@ -1,20 +1,40 @@
 // The dialog of an action. It is a copy outside the part of the page that is refreshed, so it never changes while in use.
 
-import { call } from "./api.js";
+import { Failure, call, pause } from "./api.js";
 import { propose, read } from "./form.js";
-import { insert, newVm } from "./images.js";
+import { fromImage, insert, newVm } from "./images.js";
 import { refresh } from "./live.js";
 import { element, stickyFailure, notice, prose, showFailure } from "./notice.js";
+import { bulk, selectedVms } from "./selection.js";
 import { focusScreen, screen } from "./stage.js";
 
+const POLL_MS = 300;
 const sendRequest = ({ request, body }) => call(request, body);
+/** A flow that returns an element leaves the dialog open, to show it. */
 const FLOWS = {
   newVm,
+  fromImage,
+  bulk,
+  addDisk,
+  showKey: async (submission) =>
+    element("p", "The key, which is not shown again: ", element("code", (await sendRequest(submission)).key)),
   insert,
   ctrlAltDel: () => screen().ctrlAltDel(),
   type: ({ body: { text = "", enter } }) => screen().type(enter ? `${text}\n` : text),
   leave: (submission) => sendRequest(submission).then(() => location.assign("/")),
 };
+
+async function addDisk({ request, body: { vm, ...volume } }, onProgress) {
+  onProgress("Creating the volume…");
+  let { name, health, trouble } = await call(request, volume);
+  while (health === "making" && !trouble) {
+    await pause(POLL_MS);
+    ({ health, trouble } = await call(`GET /v1/volumes/${name}`));
+  }
+  await call(`POST /v1/volumes/${name}/attach`, { vm }).catch((failure) => {
+    throw new Failure(`${failure.message}. Volume ${name} stays, unattached`, failure.todo, "unknown");
+  });
+}
 
 /** Shows the dry run of a migration. */
 async function forecast(form, container) {
@@ -46,6 +66,8 @@ export function open(button) {
     ".failure",
     "button:not([type])",
   ].map((part) => form.querySelector(part));
+  if (form.dataset.flow === "bulk")
+    form.dataset.body = JSON.stringify({ ...JSON.parse(form.dataset.body), vms: selectedVms() });
   const [dialog, closed] = [element("dialog", form), new AbortController()];
   dialog.ariaLabel = form.querySelector("h2").textContent;
 
@@ -90,11 +112,13 @@ export function open(button) {
     // Esc must not cancel a long upload; the button does.
     dialog.addEventListener("cancel", prevent);
     try {
-      await (FLOWS[form.dataset.flow] ?? sendRequest)(submission, onProgress, closed.signal);
-      dialog.close();
+      const result = await (FLOWS[form.dataset.flow] ?? sendRequest)(submission, onProgress, closed.signal);
+      if (result instanceof Element) outlook.replaceChildren(result);
+      else dialog.close();
       // The firmware waits two seconds for Esc.
       if (/\/(start|restart|screen)$/.test(submission.request)) focusScreen();
-      notice(`Accepted: \`${submission.command}\``);
+      const { vms } = submission.body;
+      notice(vms ? `Accepted for ${vms.length} VMs` : `Accepted: \`${submission.command}\``);
     } catch (error) {
       if (dialog.open) showFailure(failure, error);
       else if (error !== closed.signal.reason) stickyFailure("Failed", error);
@@ -114,5 +138,5 @@ export function open(button) {
   showCommand();
   document.body.append(dialog);
   dialog.showModal();
-  (form.querySelector("select, input:not([type=checkbox])") ?? submit).focus();
+  (form.querySelector("select, textarea, input:not([type=checkbox])") ?? submit).focus();
 }

@@ -1,5 +1,7 @@
 // A dialog's form as a request and as a command. `src/action_dialog.rs` writes the attributes that are read here.
 
+const EMPTY_LIST_FLAGS = { " --tag ": " --all-vms", " --net ": " --all-networks" };
+
 /** Quotes a word for the shell. */
 function quoted(word) {
   return /^[\w./:,=@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
@@ -23,12 +25,19 @@ export function isInstaller(file) {
 
 /** The part of one field: its words, and its piece of the body. */
 function part(field) {
-  const { flag, scale, preset } = field.dataset;
-  const with_ = (words, value) => [words, field.name ? nest(field.name, value) : {}];
+  const { flag, scale, preset, words } = field.dataset;
+  const with_ = (text, value) => [text, field.name ? nest(field.name, value) : {}];
   if (preset !== undefined) {
     const chosen = field.selectedOptions[0].dataset;
     return [chosen.flag, JSON.parse(chosen.body)];
   }
+  // Emptying a list or a text is a change, too.
+  if (words !== undefined && (field.value || field.defaultValue)) {
+    const all = field.value.split(/\s+|,(?!vlan=|\d+\b)/).filter(Boolean);
+    return with_(all.map((word) => flag + quoted(word)).join("") || (EMPTY_LIST_FLAGS[flag] ?? ""), all);
+  }
+  if (field.type === "textarea")
+    return field.value === field.defaultValue ? ["", {}] : with_(flag + quoted(field.value), field.value);
   if (flag === undefined || field.value === "" || (field.type === "checkbox" && !field.checked)) return ["", {}];
   if (field.type === "checkbox") return with_(flag, true);
   if (field.type === "file") {
@@ -61,10 +70,11 @@ export function propose(changed) {
 export function read(form) {
   let command = form.dataset.command;
   const body = JSON.parse(form.dataset.body);
-  for (const [words, piece] of [...form.querySelectorAll("input, select")].map(part)) {
+  for (const [words, piece] of [...form.querySelectorAll("input, select, textarea")].map(part)) {
     command += words;
     merge(body, piece);
   }
+  if (body.vms) command = `for vm in ${body.vms.join(" ")}; do ${command}; done`;
   const files = [...form.querySelectorAll("[type=file]")].map((field) => field.files[0]);
   return { request: form.dataset.request, command, body, files };
 }

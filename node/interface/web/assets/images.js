@@ -39,7 +39,7 @@ async function follow(transfer, onProgress) {
 const imported = new WeakMap();
 
 export async function newVm(
-  { request, body: { vm, volume, disk_bytes }, files: [image, drivers] },
+  { request, body: { vm, volume, disk_bytes, pool, second_pool }, files: [image, drivers] },
   onProgress,
   signal,
 ) {
@@ -50,22 +50,36 @@ export async function newVm(
   }
   if (vm.nics && !vm.nics[0].bridge) throw new Failure("A VLAN needs a network", "choose one, or clear the VLAN");
   vm = { ...vm, start: false, screen: true };
+  const pools = [pool, second_pool].filter(Boolean);
   // The upload takes long, so the daemon validates the VM first.
   await call("POST /v1/vm-plans", { vm, new_disk: true });
   const discs = [];
   for (const source of [image, volume, drivers].filter(Boolean))
     discs.push(source === volume ? source : await upload(source, onProgress, signal));
   if (files.every(isInstaller)) {
-    await follow(await call(request, { vm, discs, disk_bytes }), onProgress);
+    await follow(await call(request, { vm, discs, disk_bytes, pools }), onProgress);
   } else {
     await follow(
-      await call("POST /v1/transfers", { vm, image: { path: discs[0], size_bytes: disk_bytes } }),
+      await call("POST /v1/transfers", { vm, image: { path: discs[0], size_bytes: disk_bytes, pools } }),
       onProgress,
     );
   }
   if (signal.aborted) return call(`POST /v1/vms/${vm.name}/start`);
   sessionStorage.setItem(TO_START, vm.name);
   location.assign(`/vms/${vm.name}`);
+}
+
+export async function fromImage({ body: { image, expects_cloud_init, pool, second_pool, ...request } }, onProgress) {
+  if (request.vm.nics && !request.vm.nics[0].bridge)
+    throw new Failure("A VLAN needs a network", "choose one, or clear the VLAN");
+  onProgress("Creating the VM. The first one in a pool takes a copy of the image there.");
+  await call(`POST /v1/images/${image}/vms`, {
+    cloud_init: expects_cloud_init ? {} : undefined,
+    ...request,
+    vm: { ...request.vm, start: true },
+    pools: [pool, second_pool].filter(Boolean),
+  });
+  location.assign(`/vms/${request.vm.name}`);
 }
 
 /** As `pollux_api::iso_volume_name`. */
@@ -82,9 +96,10 @@ function isoVolumeName(file, volumes) {
   }
 }
 
-export async function insert({ request, body: { volume }, files: [file] }, onProgress, signal) {
-  if (!file === !volume) throw new Failure("A drive takes one ISO", "choose either a file or a volume");
-  if (file && !imported.has(file)) {
+export async function insert({ request, body: { volume, image }, files: [file] }, onProgress, signal) {
+  if ([file, volume, image].filter(Boolean).length !== 1)
+    throw new Failure("A drive takes one ISO", "choose either a file, a volume or an image");
+  if (image || (file && !imported.has(file))) {
     const [vm, volumes] = await Promise.all([
       call(request.replace(/^POST (.*)\/insert$/, "GET $1")),
       call("GET /v1/volumes"),
@@ -96,15 +111,19 @@ export async function insert({ request, body: { volume }, files: [file] }, onPro
       .filter((replica) => replica.in_sync)
       .map((replica) => replica.place)
       .slice(0, 3);
-    const image = { path: await upload(file, onProgress, signal), format: "iso", pools };
-    const name = isoVolumeName(file, volumes);
-    await follow(await call(`POST /v1/volumes/${name}/import`, image), onProgress);
-    imported.set(file, name);
+    const name = isoVolumeName(file ?? { name: image }, volumes);
+    if (image) {
+      volume = (await call(`POST /v1/images/${image}/volumes`, { name, pools })).name;
+    } else {
+      const source = { path: await upload(file, onProgress, signal), format: "iso", pools };
+      await follow(await call(`POST /v1/volumes/${name}/import`, source), onProgress);
+      imported.set(file, name);
+    }
   }
   try {
     await call(request, { volume: volume ?? imported.get(file) });
   } catch (failure) {
-    if (file) failure.message += `. The image stays in volume ${imported.get(file)}`;
+    if (file || image) failure.message += `. The ISO stays in volume ${volume ?? imported.get(file)}`;
     throw failure;
   }
 }

@@ -38,7 +38,9 @@ export async function refresh(isRoutine = false) {
   const next = new DOMParser().parseFromString(text, "text/html").getElementById("live");
   if (!next || number < shown) return;
   [updatedAt, shown] = [Date.now(), number];
-  const beforeNodeMorphed = (old, fresh) => !(old.dataset && "keep" in old.dataset && old.id === fresh.id);
+  // Changing a drop-down list would close it.
+  const isKept = (old) => "keep" in old.dataset || ("filter" in old.dataset && old === document.activeElement);
+  const beforeNodeMorphed = (old, fresh) => !(old.dataset && isKept(old) && old.id === fresh.id);
   const around = document.activeElement.closest("#live section, #live .title");
   Idiomorph.morph(document.getElementById("live"), next, { callbacks: { beforeNodeMorphed } });
   if (around && document.activeElement === document.body) {

@@ -4,6 +4,7 @@ import { call } from "./api.js";
 import { open } from "./dialog.js";
 import { keepCurrent, refresh } from "./live.js";
 import { stickyFailure } from "./notice.js";
+import { syncSelection } from "./selection.js";
 import { choose, enterFullscreen, syncStage } from "./stage.js";
 
 const BUTTONS = {
@@ -21,20 +22,30 @@ const BUTTONS = {
 const SEARCH_DELAY_MS = 150;
 let searchTimer;
 
-/** Puts the search into the address, where it survives a reload, and shows the first page of its results. */
+/** Puts the search or a filter into the address, where it survives a reload, and shows the first page of its results. */
 function search({ target }) {
-  if (target.id !== "search-text") return;
+  if (target.id !== "search-text" && !("filter" in target.dataset)) return;
+  const query = new URLSearchParams(location.search);
+  for (const name of [target.name, "page", "before"]) query.delete(name);
+  if (target.value) query.set(target.name, target.value);
+  history.replaceState(null, "", query.size ? `?${query}` : location.pathname);
   clearTimeout(searchTimer);
-  searchTimer = setTimeout(() => {
-    history.replaceState(null, "", target.value ? `?${new URLSearchParams({ q: target.value })}` : location.pathname);
-    refresh(true);
-  }, SEARCH_DELAY_MS);
+  searchTimer = setTimeout(() => refresh(true), SEARCH_DELAY_MS);
 }
 
 document.addEventListener("click", ({ target }) => {
   for (const [which, press] of Object.entries(BUTTONS)) if (target.closest(which)) press(target.closest(which));
 });
+// Sorting keeps the selection and the scroll position.
+document.addEventListener("click", (event) => {
+  const link = event.target.closest("thead a");
+  if (!link || event.ctrlKey || event.metaKey) return;
+  event.preventDefault();
+  history.replaceState(null, "", link.href);
+  refresh(true);
+});
 document.addEventListener("input", search);
 document.addEventListener("renewed", syncStage);
+for (const kind of ["change", "renewed"]) document.addEventListener(kind, syncSelection);
 keepCurrent();
 syncStage();

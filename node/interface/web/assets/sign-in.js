@@ -4,7 +4,7 @@ import { Failure, call } from "./api.js";
 import { showFailure } from "./notice.js";
 
 const form = document.getElementById("sign-in");
-const reload = () => location.replace(location.pathname);
+const reload = () => location.replace(location.pathname.startsWith("/sso/") ? "/" : location.pathname);
 
 if ("again" in form.dataset) reload();
 

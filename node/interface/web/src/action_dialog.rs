@@ -49,6 +49,10 @@ pub(crate) enum FormInputKind {
     Text {
         required: bool,
     },
+    /// A list of words, with a default. The command repeats the flag for each.
+    Words(String),
+    /// Several lines of text, with a default.
+    Lines(String),
     /// A positive integer, with a default.
     Count(Option<u64>),
     /// A size entered in GiB. The API and the default use units of `unit` bytes.
@@ -70,7 +74,7 @@ pub(crate) enum FormInputKind {
 /// A choice that sets several values.
 #[derive(Debug, Clone)]
 pub(crate) struct FormPreset {
-    label: &'static str,
+    label: String,
     /// Its part of the command, and of the request.
     args: String,
     body: Value,
@@ -79,8 +83,8 @@ pub(crate) struct FormPreset {
 }
 
 impl FormPreset {
-    pub(crate) fn new(label: &'static str, args: impl Into<String>, body: Value) -> Self {
-        Self { label, args: args.into(), body, defaults: json!({}) }
+    pub(crate) fn new(label: &str, args: impl Into<String>, body: Value) -> Self {
+        Self { label: label.to_owned(), args: args.into(), body, defaults: json!({}) }
     }
 
     pub(crate) fn with_defaults(self, defaults: Value) -> Self {
@@ -97,6 +101,13 @@ impl WebUiAction {
 
     pub(crate) fn about(self, about: impl Into<String>) -> Self {
         Self { about: about.into(), ..self }
+    }
+
+    /// Adds a word to the command that may need quoting.
+    pub(crate) fn argument(self, word: &str) -> Self {
+        let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.@".contains(letter));
+        let word = if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) };
+        Self { command: format!("{} {word}", self.command), ..self }
     }
 
     pub(crate) fn submit(self, submit: &'static str) -> Self {
@@ -148,11 +159,21 @@ impl WebUiAction {
 
     /// Nothing for a user without the role.
     pub(crate) fn button(&self, ctx: PageRenderContext<'_>) -> Markup {
-        let id = format!("do-{}", self.command.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
-        html! { @if ctx.has_role(self.min_role) { span.action id=(id) {
+        let id =
+            format!("do-{}-{}", self.command, self.label).replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        html! { @if self.is_offered_to(ctx) { span.action id=(id) {
             button.(self.style) type="button" aria-haspopup="dialog" title={ "pollux " (self.command) } disabled[!ctx.cluster.quorum] { (self.label) }
             template { (self.form()) }
         } } }
+    }
+
+    /// For display only: the server enforces access.
+    fn is_offered_to(&self, ctx: PageRenderContext<'_>) -> bool {
+        let is_open = self
+            .request
+            .split_once(' ')
+            .is_some_and(|(method, path)| pollux_http::is_open_to_limited_users(method, path));
+        ctx.has_role(self.min_role) && (is_open || !ctx.user.is_limited())
     }
 
     fn form(&self) -> Markup {
@@ -178,6 +199,8 @@ impl FormField {
         let input = html! { @match &self.input {
             FormInputKind::Name(value) => input name=[name] data-flag=(flag) value=(value) required autocapitalize="none" autocomplete="off";,
             FormInputKind::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
+            FormInputKind::Words(value) => input name=[name] data-flag=(flag) data-words value=(value) autocapitalize="none" autocomplete="off" spellcheck="false";,
+            FormInputKind::Lines(value) => textarea name=[name] data-flag=(flag) rows="3" { (value) },
             FormInputKind::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
             FormInputKind::Size { unit, value } => {
                 @let scale = (1_u64 << 30) / unit;

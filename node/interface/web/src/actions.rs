@@ -1,10 +1,14 @@
 //! The web UI's actions. Overrides such as `vm release` and `node remove --lost` are excluded: they require checking
 //! the host first.
 
+pub(crate) mod backups;
+pub(crate) mod bulk;
 pub(crate) mod devices;
 pub(crate) mod host;
 pub(crate) mod new_vm;
 pub(crate) mod snapshots;
+pub(crate) mod storage;
+pub(crate) mod users;
 pub(crate) mod vm;
 
 use pollux_api::OperationView;

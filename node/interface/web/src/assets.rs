@@ -18,6 +18,7 @@ const OWN: &[(&str, &[u8])] = own![
     "page.css",
     "page.js",
     "screen.js",
+    "selection.js",
     "sign-in.js",
     "stage.js"
 ];

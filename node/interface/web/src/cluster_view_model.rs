@@ -3,13 +3,14 @@
 use std::ops::Deref;
 
 use pollux_api::{
-    BackupJobView, ClusterView, EventView, HttpsEndpointView, NodeHealthView, NodeView, OperationView, PoolView,
-    Protection, SnapshotView, UsageView, UserRole, UserView, VmView, VolumeView,
+    BackupJobView, BackupTaskView, ClusterView, EventView, HttpsEndpointView, ImageView, NodeHealthView, NodeView,
+    OperationView, PoolView, Protection, RepositoryView, SnapshotView, UsageView, UserRole, UserView, VmView,
+    VolumeView,
 };
 
 use crate::paging::PageQuery;
 
-/// One node's view of the cluster at one instant, with or without a quorum. It is the same for all users.
+/// One node's view of the cluster at one instant, with or without a quorum. Users with the same limits share it.
 #[derive(Debug, Clone)]
 pub struct ClusterOverview {
     /// The moment, in milliseconds since 1970.
@@ -34,6 +35,12 @@ pub struct ClusterOverview {
     pub usage: UsageView,
     /// The nodes' HTTPS endpoints.
     pub ports: Vec<HttpsEndpointView>,
+    /// All images.
+    pub images: Vec<ImageView>,
+    /// All backup repositories.
+    pub repositories: Vec<RepositoryView>,
+    /// Pending and recent backup tasks.
+    pub backup_tasks: Vec<BackupTaskView>,
 }
 
 impl ClusterOverview {

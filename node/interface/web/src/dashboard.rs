@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
-use pollux_api::{BackupJobView, UserRole};
-use pollux_display::{backup, units::age};
+use pollux_api::UserRole;
 
 use crate::{
     actions,
@@ -13,7 +12,8 @@ use crate::{
     paging::{PAGE_ROWS, excerpt},
     tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
-    widgets::{StatusSeverity, badge, count, problems, section, table, vm_link},
+    vm_table,
+    widgets::{count, problems, section, vm_link},
 };
 
 /// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
@@ -24,11 +24,14 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let (tone, sentence) = health_summary::summary(&ctx);
     let words = ctx.query.words();
     let hosts: Vec<_> = ctx.cluster.nodes.iter().filter(|it| words.matches(|| host_pages::search_text(it))).collect();
-    let vms: Vec<_> = ctx.vms.iter().filter(|vm| words.matches(|| tables::vm_search_text(&ctx, vm))).collect();
-    let found = format!("{} and {} found", count(hosts.len(), "host"), count(vms.len(), "VM"));
+    let vms: Vec<_> = ctx.vms.iter().collect();
+    let found = format!(
+        "{} and {} found",
+        count(hosts.len(), "host"),
+        count(vm_table::matching(ctx, ctx.vms.iter()).len(), "VM")
+    );
     let (worst, more) = excerpt(&ctx.cluster.problems, "pollux cluster status");
     let none = match (ctx.pools.is_empty(), ctx.user.role) {
-        _ if !ctx.vms.is_empty() => "No VM matches.",
         (true, UserRole::Admin) => {
             "No VMs yet. Their disks need a pool first: a directory or a device on a host. Create one for each host with Add pool, above."
         }
@@ -38,7 +41,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (false, UserRole::Viewer) => "No VMs yet.",
         (false, _) => "No VMs yet. Use New VM to create one from an installer ISO or a disk image.",
     };
-    let new_vm = html! { @if !ctx.pools.is_empty() { (actions::new_vm::new_vm(&ctx).primary().button(ctx)) } };
+    let new_vm = html! { @if !ctx.pools.is_empty() { @if let Some(action) = actions::new_vm::from_image(&ctx) { (action.button(ctx)) } (actions::new_vm::new_vm(&ctx).primary().button(ctx)) } };
     let without_pool: Vec<_> =
         ctx.schedulable_hosts().filter(|node| !ctx.pools.iter().any(|pool| pool.node == node.name)).collect();
     let add_pool =
@@ -50,8 +53,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (tables::active_operations(ctx, |_| true))
         (tables::pending_healing(&ctx, |_| true))
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
-        (section("vms", "Virtual machines", &new_vm, &tables::vms(ctx, &vms, none)))
-        (backup_jobs(&ctx))
+        (section("vms", "Virtual machines", &new_vm, &vm_table::table(ctx, &vms, none)))
         (busiest(&ctx))
         (tables::last_events(ctx))
     }
@@ -69,28 +71,6 @@ pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
         (ctx.query.search_box("Search events", &found))
         (section("events", "Newest first", &html! { code { "pollux events" } }, &list))
     }
-}
-
-fn backup_jobs(overview: &ClusterOverview) -> Markup {
-    let row = |job: &BackupJobView| {
-        let severity = match (job.failed.is_empty() && job.overdue.is_empty(), job.paused, job.pending) {
-            (false, ..) => StatusSeverity::Bad,
-            (true, true, _) => StatusSeverity::Off,
-            (true, false, 0) => StatusSeverity::Good,
-            (true, false, _) => StatusSeverity::Busy,
-        };
-        let cells = [
-            html! { (job.name) small { (backup::job_vms(job)) " to " (job.repository) } },
-            badge(severity, &backup::job_state(job)),
-            html! { (backup::job_schedule(job)) small { "keep " (job.keep) } },
-            html! { @if let Some(time) = job.last_success { (age(overview.now, time)) " ago" } @else { "never" } },
-            html! { @if let Some(time) = job.next_run { "in " (age(time, overview.now)) } },
-        ];
-        (format!("backup-job-{}", job.name), cells)
-    };
-    let jobs =
-        table(["Name", "State", "Schedule", "Last backup", "Next run"], overview.backup_jobs.iter().map(row), "");
-    html! { @if !overview.backup_jobs.is_empty() { (section("backups", "Backup jobs", &html! { code { "pollux backup tasks" } }, &jobs)) } }
 }
 
 fn busiest(overview: &ClusterOverview) -> Markup {

@@ -1,7 +1,7 @@
 //! The host table and the host page.
 
 use maud::{Markup, html};
-use pollux_api::{NodeHealthView, NodeView, PoolState, PoolView, RaftLogHealthView, ResourceUsageSample};
+use pollux_api::{NodeHealthView, NodeView, PoolView, RaftLogHealthView, ResourceUsageSample};
 use pollux_display::units::{bytes, format_ms, mib};
 
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     cluster_view_model::{ClusterOverview, PageRenderContext},
     tables,
     usage_charts::{self, CPU},
-    widgets::{self, StatusSeverity, badge, host_link, meter, property_list, prose, section},
+    widgets::{self, StatusSeverity, badge, host_link, meter, property_list, section},
 };
 
 fn state_text(node: &NodeView) -> (StatusSeverity, String) {
@@ -102,31 +102,10 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Resou
         (tables::active_operations(ctx, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
         (usage_charts::usage(history, node.memory_mib))
         @if !node.witness {
-            (section("vms", "Virtual machines", &html! {}, &tables::vms(ctx, &vms, "No VMs on this host.")))
-            (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools(&ctx, node)))
+            (section("vms", "Virtual machines", &html! {}, &crate::vm_table::table(ctx, &vms, "No VMs on this host.")))
+            (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &crate::storage_page::pools(pools_of(&ctx, node), "None: this host stores no VM disks.")))
         }
         (section("about", "About", &html! {}, &about))
         (tables::last_events(ctx))
     }
-}
-
-fn pools(overview: &ClusterOverview, node: &NodeView) -> Markup {
-    let row = |pool: &PoolView| {
-        let state = match pool.state {
-            PoolState::Ready => badge(StatusSeverity::Good, "ready"),
-            PoolState::Failed => badge(StatusSeverity::Bad, "failed"),
-            PoolState::Unknown => badge(StatusSeverity::Warning, "unknown"),
-        };
-        let cells = [
-            html! { (pool.name) small { (pool.path) } },
-            html! { (state) @if let Some(why) = &pool.why { small { (prose(why)) } } },
-            html! { @if let Some((size, free)) = pool.size_bytes.zip(pool.free_bytes) {
-                (meter(size.saturating_sub(free), size, &format!("{} free of {}", bytes(free), bytes(size))))
-            } },
-            html! { (bytes(pool.promised_bytes)) },
-        ];
-        (format!("pool-{}", pool.name), cells)
-    };
-    let none = "None: this host stores no VM disks.";
-    widgets::table(["Name", "State", "Space", "Provisioned"], pools_of(overview, node).map(row), none)
 }

@@ -13,6 +13,7 @@
 mod action_dialog;
 mod actions;
 pub mod assets;
+mod backups_page;
 mod cluster_view_model;
 mod dashboard;
 mod health_summary;
@@ -20,14 +21,17 @@ mod host_pages;
 mod page_layout;
 mod paging;
 mod routes;
+mod storage_page;
 mod tables;
 #[cfg(test)]
 mod tests;
 mod usage_charts;
+mod users_page;
 mod vm_page;
+mod vm_table;
 mod widgets;
 
-use pollux_api::ResourceUsageSample;
+use pollux_api::{ResourceUsageSample, SingleSignOnView, UserView};
 
 pub use cluster_view_model::ClusterOverview;
 use cluster_view_model::PageRenderContext;
@@ -44,6 +48,12 @@ enum WebUiPage {
     Home,
     /// The events that the cluster keeps.
     Events,
+    /// Pools, images and volumes.
+    Storage,
+    /// Repositories, jobs and tasks.
+    Backups,
+    /// Users and single sign-on. `None`: the user may not see them.
+    Users(Option<Box<(Vec<UserView>, SingleSignOnView)>>),
     /// A VM, by its name.
     Vm(String, History),
     /// A host, by its name.
@@ -61,6 +71,9 @@ fn render(page: &WebUiPage, ctx: PageRenderContext<'_>) -> Result<String, NotFou
     match page {
         WebUiPage::Home => Ok(page_layout::wrap(ctx, "Cluster", &dashboard::home(ctx))),
         WebUiPage::Events => Ok(page_layout::wrap(ctx, "Events", &dashboard::events(ctx))),
+        WebUiPage::Storage => Ok(page_layout::wrap(ctx, "Storage", &storage_page::page(ctx))),
+        WebUiPage::Backups => Ok(page_layout::wrap(ctx, "Backups", &backups_page::page(ctx))),
+        WebUiPage::Users(accounts) => Ok(page_layout::wrap(ctx, "Users", &users_page::page(ctx, accounts.as_deref()))),
         WebUiPage::Vm(name, history) => {
             let found = ctx.overview.vm(name).ok_or_else(|| missing("VM", name))?;
             Ok(page_layout::wrap(ctx, name, &vm_page::page(ctx, found, history)))

@@ -1,10 +1,11 @@
 //! The layout shared by all pages, and the sign-in form.
 
 use maud::{DOCTYPE, Markup, html};
-use pollux_api::UserRole;
+use pollux_api::{SSO_START_PATH, UserRole};
 use pollux_display::units::format_ms;
+use pollux_http::https::SignInPage;
 
-use crate::{assets::url, cluster_view_model::PageRenderContext, health_summary};
+use crate::{assets::url, cluster_view_model::PageRenderContext, health_summary, widgets::prose};
 
 /// The libraries, each with the file that has its licence.
 const LICENCES: [(&str, &str); 4] = [
@@ -13,6 +14,9 @@ const LICENCES: [(&str, &str); 4] = [
     ("xterm.js", "lib/@xterm/xterm/LICENSE"),
     ("Idiomorph", "lib/idiomorph/LICENSE"),
 ];
+
+const PAGES: [(&str, &str); 5] =
+    [("Cluster", "/"), ("Storage", "/storage"), ("Backups", "/backups"), ("Users", "/users"), ("Events", "/events")];
 
 fn document(title: &str, script: &str, body: &Markup) -> String {
     let page = html! {
@@ -52,9 +56,9 @@ pub(crate) fn wrap(ctx: PageRenderContext<'_>, title: &str, main: &Markup) -> St
         #silence.banner.bad role="alert" hidden {}
         #live data-node=(here) {
             header.top {
-                nav aria-label="Pages" { (brand()) a href="/" { "Cluster" } a href="/events" { "Events" } }
+                nav aria-label="Pages" { (brand()) @for (name, path) in PAGES { a href=(path) aria-current=[(name == title).then_some("page")] { (name) } } }
                 (health_summary::status_badge(ctx))
-                .user { span { (ctx.user.name) " (" (ctx.user.role) ")" } button #sign-out.quiet type="button" { "Sign out" } }
+                .user { span title=(pollux_display::access::rights_of(ctx.user)) { (ctx.user.name) " (" (ctx.user.role) ")" } button #sign-out.quiet type="button" { "Sign out" } }
             }
             main { (health_summary::stale_banner(ctx)) (main) }
             footer {
@@ -78,22 +82,22 @@ pub(crate) fn missing(kind: &str, name: &str) -> Markup {
 }
 
 /// The page for unauthenticated clients, served at any page's address. It reveals nothing about the cluster.
-///
-/// Browsers omit the cookie when following a cross-site link, so with `by_link` the page retries once.
 #[must_use]
-pub fn sign_in(by_link: bool) -> String {
+pub fn sign_in(SignInPage { by_link, has_provider, failure }: &SignInPage) -> String {
     let body = html! {
         main.door {
             (brand())
-            form #sign-in method="post" data-again[by_link] {
+            form #sign-in method="post" data-again[*by_link] {
                 h1 { "Sign in" }
-                label { "Your key" input name="key" type="password" autocomplete="current-password" placeholder="plx_…" required autofocus; }
+                @if let Some(failure) = failure { p.banner.bad role="alert" { (prose(&failure.message)) @if !failure.todo.is_empty() { "; " (prose(&failure.todo)) } } }
+                @if *has_provider { a.button.primary href=(SSO_START_PATH) { "Sign in with your organization" } }
+                label { "Your key" input name="key" type="password" autocomplete="current-password" placeholder="plx_…" required autofocus[!has_provider]; }
                 p.failure role="alert" {}
-                button.primary { "Sign in" }
+                button.primary[!has_provider] { "Sign in" }
             }
             p { "No key yet? On any host of the cluster, as root:" }
             pre { code { "pollux user add NAME --role admin" } }
-            p { "Sessions are per host. They expire after 12 hours, or when its daemon restarts." }
+            p { "A session lasts 12 hours." }
         }
     };
     document("Sign in", "sign-in.js", &body)

@@ -17,7 +17,14 @@ const EXCERPT_ROWS: usize = 20;
 pub(crate) struct PageQuery {
     /// The text in the search box.
     pub(crate) q: String,
-    /// The page of the VM table, from 1.
+    /// The filters of the VM table. An empty one matches all.
+    pub(crate) tag: String,
+    pub(crate) host: String,
+    pub(crate) state: String,
+    pub(crate) protection: String,
+    /// The column by which the VM table is sorted, after `-` for descending order.
+    pub(crate) sort: String,
+    /// The page of the table, from 1.
     pub(crate) page: usize,
     /// Only events before this number.
     pub(crate) before: Option<u64>,
@@ -28,9 +35,13 @@ impl PageQuery {
         SearchWords::new(&self.q)
     }
 
-    /// A link to the same search with another parameter.
+    /// A link to the same search, filters and order, with another value for one parameter.
     pub(crate) fn link(&self, text: &str, key: &str, value: impl std::fmt::Display) -> Markup {
-        html! { a href={ "?" @if !self.q.is_empty() { "q=" (segment(&self.q)) "&" } (key) "=" (value.to_string()) } { (text) } }
+        let Self { q, tag, host, state, protection, sort, .. } = self;
+        let kept =
+            [("q", q), ("tag", tag), ("host", host), ("state", state), ("protection", protection), ("sort", sort)];
+        let kept = kept.into_iter().filter(|(name, value)| *name != key && !value.is_empty());
+        html! { a href={ "?" @for (name, value) in kept { (name) "=" (segment(value)) "&" } (key) "=" (segment(&value.to_string())) } { (text) } }
     }
 
     /// The requested page of `rows`, and the links to its neighbours. A page beyond the end is the last one.
@@ -50,7 +61,7 @@ impl PageQuery {
     /// The search box. Its script puts the text into the address, and fetches the page again.
     pub(crate) fn search_box(&self, label: &str, found: &str) -> Markup {
         html! { search #search {
-            input #search-text type="search" value=(self.q) aria-label=(label) placeholder=(label) data-keep;
+            input #search-text name="q" type="search" value=(self.q) aria-label=(label) placeholder=(label) data-keep;
             span role="status" { @if !self.words().is_empty() { (found) } }
         } }
     }
@@ -70,7 +81,7 @@ mod tests {
     fn pages_keep_the_search_and_stay_within_the_rows() {
         let rows: Vec<usize> = (0..450).collect();
         let page = |page| {
-            let (rows, links) = PageQuery { q: "a&b".into(), page, before: None }.page_of(&rows);
+            let (rows, links) = PageQuery { q: "a&b".into(), page, ..PageQuery::default() }.page_of(&rows);
             (rows[0], rows.len(), links.into_string())
         };
         let (first, count, links) = page(2);

@@ -7,11 +7,15 @@ use axum::{
     extract::{Path, Query, State},
     http::{HeaderMap, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response},
-    routing::get,
+    routing::{MethodRouter, get},
 };
-use pollux_api::{ApiError, EventsQuery, ListQuery, ResourceUsageSample};
+use pollux_api::{ApiError, EventsQuery, ListQuery, ResourceUsageSample, UserRole};
 use pollux_display::units::now_ms;
-use pollux_http::{ApiBackend, HandlerResult, blocking, caller, https::WebUi, read};
+use pollux_http::{
+    ApiBackend, HandlerResult, blocking, caller,
+    https::{SignInPage, WebUi},
+    read,
+};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
@@ -24,6 +28,9 @@ pub const WEB_UI: WebUi = WebUi { routes, assets_route: FILES, is_page, sign_in,
 
 const HOME: &str = "/";
 const EVENTS: &str = "/events";
+const STORAGE: &str = "/storage";
+const BACKUPS: &str = "/backups";
+const USERS: &str = "/users";
 const VM: &str = "/vms/{name}";
 const HOST: &str = "/hosts/{name}";
 /// The route of scripts and styles.
@@ -62,17 +69,22 @@ impl CachedOverview {
 /// Shared by all open pages, since an overview queries every node.
 struct OverviewCache {
     backend: Arc<dyn ApiBackend>,
-    last: Mutex<Option<CachedOverview>>,
+    /// By the tags to which their users are limited.
+    last: Mutex<HashMap<Vec<String>, OverviewSlot>>,
     /// By page path, with their expiry. Each also costs an RPC to every node.
     histories: Mutex<HashMap<String, (Instant, History)>>,
 }
 
+type OverviewSlot = Arc<Mutex<Option<CachedOverview>>>;
 type SharedCache = State<Arc<OverviewCache>>;
 
 fn routes(backend: Arc<dyn ApiBackend>) -> Router {
     Router::new()
-        .route(HOME, get(home))
-        .route(EVENTS, get(events))
+        .route(HOME, plain_page(WebUiPage::Home))
+        .route(EVENTS, plain_page(WebUiPage::Events))
+        .route(STORAGE, plain_page(WebUiPage::Storage))
+        .route(BACKUPS, plain_page(WebUiPage::Backups))
+        .route(USERS, get(users))
         .route(VM, get(vm))
         .route(HOST, get(host))
         .route(FILES, get(async |uri: Uri| assets::lookup(uri.path()).map(file).ok_or(StatusCode::NOT_FOUND)))
@@ -81,13 +93,12 @@ fn routes(backend: Arc<dyn ApiBackend>) -> Router {
 
 /// True if the request is for one of the pages.
 fn is_page(method: &Method, route: &str) -> bool {
-    [Method::GET, Method::HEAD].contains(method) && [HOME, EVENTS, VM, HOST].contains(&route)
+    [Method::GET, Method::HEAD].contains(method) && [HOME, EVENTS, STORAGE, BACKUPS, USERS, VM, HOST].contains(&route)
 }
 
 /// The sign-in page for an unauthenticated client.
-fn sign_in(headers: &HeaderMap) -> Response {
-    let by_link = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
-    html(StatusCode::UNAUTHORIZED, crate::sign_in(by_link))
+fn sign_in(page: SignInPage) -> Response {
+    html(StatusCode::UNAUTHORIZED, crate::sign_in(&page))
 }
 
 /// The file at this path, if it is public.
@@ -106,12 +117,19 @@ fn html(status: StatusCode, text: String) -> Response {
     (status, headers, text).into_response()
 }
 
-async fn home(State(cache): SharedCache, uri: Uri, headers: HeaderMap) -> HandlerResult {
-    cache.show(WebUiPage::Home, &uri, cache.overview(&headers).await?).await
+/// A page that needs only the overview.
+fn plain_page(page: WebUiPage) -> MethodRouter<Arc<OverviewCache>> {
+    get(move |State(cache): SharedCache, uri: Uri, headers: HeaderMap| async move {
+        cache.show(page, &uri, cache.overview(&headers).await?).await
+    })
 }
 
-async fn events(State(cache): SharedCache, uri: Uri, headers: HeaderMap) -> HandlerResult {
-    cache.show(WebUiPage::Events, &uri, cache.overview(&headers).await?).await
+async fn users(State(cache): SharedCache, uri: Uri, headers: HeaderMap) -> HandlerResult {
+    let mut accounts = None;
+    if caller::require_role(UserRole::Admin, "see the users").is_ok() {
+        accounts = Some(Box::new((cache.backend.users().await?, cache.backend.single_sign_on().await?)));
+    }
+    cache.show(WebUiPage::Users(accounts), &uri, cache.overview(&headers).await?).await
 }
 
 async fn vm(State(cache): SharedCache, Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> HandlerResult {
@@ -129,7 +147,7 @@ async fn host(State(cache): SharedCache, Path(name): Path<String>, uri: Uri, hea
 fn events_of(page: &WebUiPage, query: &PageQuery) -> EventsQuery {
     let recent = EventsQuery { limit: Some(RECENT_EVENTS), search: Some(query.q.clone()), ..EventsQuery::default() };
     match page {
-        WebUiPage::Home => recent,
+        WebUiPage::Home | WebUiPage::Storage | WebUiPage::Backups | WebUiPage::Users(_) => recent,
         WebUiPage::Events => EventsQuery { limit: Some(PAGE_ROWS), before: query.before, ..recent },
         WebUiPage::Vm(name, _) => EventsQuery { vm: Some(name.clone()), ..recent },
         WebUiPage::Host(name, _) => EventsQuery { node: Some(name.clone()), ..recent },
@@ -155,7 +173,14 @@ impl OverviewCache {
     async fn overview(&self, headers: &HeaderMap) -> Result<Arc<ClusterOverview>, ApiError> {
         let requested = Instant::now();
         read(async {
-            let mut last = self.last.lock().await;
+            let slot = self
+                .last
+                .lock()
+                .await
+                .entry(caller::current().map(|user| user.tags).unwrap_or_default())
+                .or_default()
+                .clone();
+            let mut last = slot.lock().await;
             if let Some(last) =
                 last.as_ref().filter(|last| last.is_fresh(requested, headers.contains_key(REFRESH_HEADER)))
             {
@@ -189,16 +214,33 @@ impl OverviewCache {
     /// It needs no quorum; the cluster's view has the age.
     async fn read_all(&self) -> Result<ClusterOverview, ApiError> {
         let (backend, all) = (&self.backend, ListQuery::default());
-        let (cluster, vms, pools, volumes, snapshots, backup_jobs, operations, usage, access) = tokio::try_join!(
+        let (
+            cluster,
+            vms,
+            pools,
+            volumes,
+            snapshots,
+            backup_jobs,
+            operations,
+            usage,
+            access,
+            images,
+            repositories,
+            backup_tasks,
+        ) = tokio::try_join!(
             backend.cluster(),
             backend.vms(&all),
             backend.pools(),
             backend.volumes(&all),
             backend.snapshots(),
-            backend.backup_jobs(),
+            // A job names VMs of all teams.
+            async { if caller::may_see(|_| false) { backend.backup_jobs().await } else { Ok(Vec::new()) } },
             backend.operations(),
             backend.usage(),
             backend.access(),
+            backend.images(),
+            backend.repositories(),
+            backend.backup_tasks(),
         )?;
         let seconds =
             cluster.nodes.len().div_ceil(NODES_PER_S).max((vms.len() + volumes.len()).div_ceil(OBJECTS_PER_S));
@@ -215,6 +257,9 @@ impl OverviewCache {
             operations,
             usage,
             ports,
+            images,
+            repositories,
+            backup_tasks,
         })
     }
 }

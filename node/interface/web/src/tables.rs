@@ -1,4 +1,4 @@
-//! Tables shared by several pages: VMs, operations and events.
+//! What several pages share: the badges of VMs, and the tables of operations and events.
 
 use maud::{Markup, html};
 use pollux_api::{
@@ -7,15 +7,14 @@ use pollux_api::{
 };
 use pollux_display::{
     operation,
-    units::{bytes, format_ms, mib},
-    vm::{state, status_reason},
+    units::{bytes, format_ms},
+    vm::state,
 };
 
 use crate::{
     actions,
     cluster_view_model::{ClusterOverview, PageRenderContext},
     paging::excerpt,
-    usage_charts::{CPU, DISKS, MEMORY, NETWORK},
     widgets::{StatusSeverity, ago, badge, host_link, prose, section, table, vm_link},
 };
 
@@ -55,40 +54,6 @@ pub(crate) fn vm_protection(overview: &ClusterOverview, vm: &VmView) -> Markup {
         Some(secondary) => badge(StatusSeverity::Good, &format!("{kind} with {}", secondary.node)),
         None => badge(StatusSeverity::Good, kind),
     }
-}
-
-/// The text of a VM that a search examines.
-pub(crate) fn vm_search_text(overview: &ClusterOverview, vm: &VmView) -> String {
-    let state = if overview.is_host_down(vm) { "its host is down".to_owned() } else { state(vm) };
-    let protection = match vm.protection {
-        Protection::None => "not protected",
-        Protection::Lockstep => "lockstep",
-        Protection::Restart => "restart",
-    };
-    let (host, addresses) = (vm.node.as_ref().unwrap_or(&vm.home), vm.addresses.as_deref().unwrap_or_default());
-    format!("{} {state} {host} {protection} {}", vm.name, addresses.join(" "))
-}
-
-/// The requested page of these VMs.
-pub(crate) fn vms(ctx: PageRenderContext<'_>, vms: &[&VmView], none: &str) -> Markup {
-    let (overview, (vms, pager)) = (ctx.overview, ctx.query.page_of(vms));
-    let row = |vm: &VmView| {
-        let usage = overview.usage.vms.get(&vm.name);
-        let reason = Some(status_reason(vm)).filter(|reason| !reason.is_empty() && vm.desired == Desired::Running);
-        let cells = [
-            html! { (vm_link(&vm.name)) @if let Some(address) = vm.addresses.iter().flatten().next() { small { (address) } } },
-            html! { (vm_state(overview, vm)) @if let Some(reason) = reason { small { (prose(&reason)) } } },
-            host_link(vm.node.as_ref().unwrap_or(&vm.home)),
-            vm_protection(overview, vm),
-            html! { @if let Some(usage) = usage { (CPU.display(usage)) " of " } (vm.vcpus) },
-            html! { @if let Some(usage) = usage { (MEMORY.display(usage)) " of " } (mib(vm.memory_mib)) },
-            html! { @if let Some(usage) = usage { (DISKS.display(usage)) } },
-            html! { @if let Some(usage) = usage { (NETWORK.display(usage)) } },
-        ];
-        (format!("vm-{}", vm.id), cells)
-    };
-    let headings = ["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network"];
-    html! { (table(headings, vms.iter().copied().map(row), none)) (pager) }
 }
 
 /// The matching unfinished operations, if any.

@@ -55,6 +55,9 @@ fn healthy() -> ClusterOverview {
         operations: Vec::new(),
         usage: UsageView::default(),
         ports: Vec::new(),
+        images: Vec::new(),
+        repositories: Vec::new(),
+        backup_tasks: Vec::new(),
     }
 }
 

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use pollux_api::{
     Desired, DiskView, IsoView, NicView, Protection, ResourceUsageSample, SnapshotView, UserRole, VmOwnershipPhaseView,
-    VmView, VolumeHealth,
+    VmView,
 };
 use pollux_display::{
     units::{bytes, mib},
@@ -17,7 +17,7 @@ use crate::{
     actions::{devices, snapshots, vm as power},
     cluster_view_model::{ClusterOverview, PageRenderContext},
     tables, usage_charts,
-    widgets::{StatusSeverity, ago, badge, host_link, property_list, prose, section, table},
+    widgets::{StatusSeverity, ago, badge, host_link, property_list, prose, section, table, tags},
 };
 
 pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceUsageSample]) -> Markup {
@@ -45,7 +45,8 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceU
         (usage_charts::usage(history, vm.memory_mib))
         .pair {
             (section("about", "About", &html! {}, &about(vm, ctx.now)))
-            (section("disks", "Disks", &html! {}, &disks(ctx, vm)))
+            (section("notes", "Tags and notes", &power::annotate(vm).button(ctx), &notes(vm)))
+            (section("disks", "Disks", &devices::add_disk(&ctx, vm).map(|add| add.button(ctx)).unwrap_or_default(), &disks(ctx, vm)))
             (section("cards", "Network adapters", &devices::add_nic(&ctx, vm).button(ctx), &nics(ctx, vm)))
             @if vm.screen { (cdroms(ctx, vm)) }
         }
@@ -86,7 +87,7 @@ fn about(vm: &VmView, now: u64) -> Markup {
         ("vCPUs", vm.vcpus.to_string()),
         ("Memory", mib(vm.memory_mib)),
         ("Limits", describe_limits(&vm.limits)),
-        ("Next start", vm.next.as_ref().map(|next| format!("with {}", pending_changes(next))).unwrap_or_default()),
+        ("Next start", vm.pending_changes().map(|next| format!("with {}", pending_changes(next))).unwrap_or_default()),
         ("Boot", boots.to_owned()),
         ("TPM", vm.tpm.as_ref().map(|volume| format!("2.0, with its keys in volume {volume}")).unwrap_or_default()),
         ("Addresses", vm.addresses.as_deref().unwrap_or_default().join(", ")),
@@ -100,21 +101,17 @@ fn about(vm: &VmView, now: u64) -> Markup {
     ])
 }
 
-fn volume_cells(overview: &ClusterOverview, name: &str, size_bytes: u64, button: Markup) -> [Markup; 4] {
-    [html! { (name) }, html! { (bytes(size_bytes)) }, replicas(overview, name), button]
+fn notes(vm: &VmView) -> Markup {
+    html! {
+        @if vm.tags.is_empty() && vm.notes.is_empty() { p.none { "None." } }
+        @if !vm.tags.is_empty() { p { (tags(&vm.tags)) } }
+        @if !vm.notes.is_empty() { p.notes { (vm.notes) } }
+    }
 }
 
-/// The health of a volume, and its pools.
-fn replicas(overview: &ClusterOverview, name: &str) -> Markup {
-    let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else { return html! {} };
-    let (tone, text) = match volume.health {
-        VolumeHealth::Making => (StatusSeverity::Busy, "being created"),
-        VolumeHealth::Ready => (StatusSeverity::Good, "ready"),
-        VolumeHealth::Degraded => (StatusSeverity::Warning, "degraded"),
-        VolumeHealth::Failed => (StatusSeverity::Bad, "failed"),
-        VolumeHealth::Unknown => (StatusSeverity::Warning, "unknown"),
-    };
-    html! { (badge(tone, text)) small { (volume.replicas.iter().map(|it| it.place.as_str()).collect::<Vec<_>>().join(", ")) } }
+fn volume_cells(overview: &ClusterOverview, name: &str, size_bytes: u64, button: Markup) -> [Markup; 4] {
+    let replicas = overview.volumes.iter().find(|volume| volume.name == name).map(crate::storage_page::replicas);
+    [html! { (name) }, html! { (bytes(size_bytes)) }, replicas.unwrap_or_default(), button]
 }
 
 fn disks(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {

@@ -54,6 +54,11 @@ pub(crate) fn host_link(name: &str) -> Markup {
     html! { a href={ "/hosts/" (segment(name)) } { (name) } }
 }
 
+/// Each leads to the VMs that have it.
+pub(crate) fn tags(tags: &[String]) -> Markup {
+    html! { @for tag in tags { a.tag href={ "/?tag=" (segment(tag)) "#vms" } { (tag) } " " } }
+}
+
 /// A part of a page, with the buttons that belong to its heading.
 pub(crate) fn section(id: &str, title: &str, buttons: &Markup, content: &Markup) -> Markup {
     html! {
@@ -83,15 +88,26 @@ pub(crate) type Row<const N: usize> = (String, [Markup; N]);
 
 /// A table whose first column names its rows. On a phone each row is a card, with the headings beside the values.
 pub(crate) fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = Row<N>>, none: &str) -> Markup {
+    let head = html! { @for heading in headings {
+        th scope="col" { @if heading.is_empty() { span.unseen { "Actions" } } @else { (heading) } }
+    } };
+    table_with_headings(&head, headings, rows, none)
+}
+
+/// A [`table`] with these cells in its head.
+pub(crate) fn table_with_headings<const N: usize>(
+    head: &Markup,
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = Row<N>>,
+    none: &str,
+) -> Markup {
     let rows: Vec<_> = rows.into_iter().collect();
     html! {
         @if rows.is_empty() {
             p.none { (prose(none)) }
         } @else {
             table {
-                thead { tr { @for heading in headings {
-                    th scope="col" { @if heading.is_empty() { span.unseen { "Actions" } } @else { (heading) } }
-                } } }
+                thead { tr { (head) } }
                 tbody { @for (id, cells) in rows { tr id=(id) { @for (at, (cell, heading)) in cells.iter().zip(headings).enumerate() {
                     @if at == 0 { th scope="row" { (cell) } } @else { td data-label=(heading) { (cell) } }
                 } } } }

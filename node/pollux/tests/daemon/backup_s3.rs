@@ -21,10 +21,8 @@ impl Drop for Server {
 #[ignore = "slow: deploy/test --all"]
 fn locked_backup_is_restored_after_an_attacker_has_deleted_it() {
     let (cluster, data) = (TestCluster::with_pool(), tempfile::tempdir().unwrap());
-    let installer = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/minio")).output().unwrap();
-    assert!(installer.status.success(), "{}", String::from_utf8_lossy(&installer.stderr));
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let mut minio = Command::new(String::from_utf8(installer.stdout).unwrap().trim());
+    let mut minio = Command::new(crate::harness::tool("minio"));
     minio.args(["server", "--quiet", "--address", &address]).arg(data.path().join("data")).stdout(Stdio::null());
     minio.env_clear().env("HOME", data.path()).envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")]);
     let _server =

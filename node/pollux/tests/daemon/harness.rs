@@ -346,6 +346,21 @@ pub(crate) fn command(socket: &Path, words: &[&str]) -> Command {
     command
 }
 
+/// The path of one of the programs of `deploy/tool`.
+pub(crate) fn tool(name: &str) -> PathBuf {
+    let mut install = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/tool"));
+    install.arg(name);
+    CliOutput::capture(install).success().out.trim().into()
+}
+
+/// Runs a shell script in a directory, and returns its output.
+#[track_caller]
+pub(crate) fn shell(dir: &Path, script: &str) -> String {
+    let mut bash = Command::new("bash");
+    bash.args(["-euo", "pipefail", "-c", script]).current_dir(dir);
+    CliOutput::capture(bash).success().out
+}
+
 /// The program's output and exit code.
 #[derive(Debug)]
 pub(crate) struct CliOutput {

@@ -4,6 +4,7 @@
 //! starts in a second, and a failing host or an uncooperative guest is just a flag.
 
 mod api;
+mod apply;
 mod backup_faults;
 mod backup_jobs;
 mod backup_s3;
@@ -19,9 +20,11 @@ mod event_following;
 mod fake_hypervisor;
 mod fault_injection;
 mod harness;
+mod images;
 mod join_tokens;
 mod json_compat;
 mod kept_guests;
+mod limited_users;
 mod lost_raft_log;
 mod mass_failure;
 mod migration_queueing;
@@ -30,8 +33,10 @@ mod notifications;
 mod process_harness;
 mod readdress;
 mod rebuild;
+mod single_sign_on;
 mod stale_reads;
 mod storage;
+mod tags;
 mod undelete;
 mod usability;
 mod users;
@@ -39,6 +44,7 @@ mod vm_create;
 mod vm_create_login_check;
 mod vm_definitions;
 mod vm_delete;
+mod vm_import;
 mod vm_stop;
 mod vm_watchdog_and_priority;
 mod vm_why;

@@ -14,16 +14,15 @@ use serde_json::Value;
 
 use crate::harness::{CliOutput, TestCluster, assert_response, command, https_address, wait_for, wait_until};
 
-const DENIED: i32 = 13;
+pub(crate) const DENIED: i32 = 13;
 
 /// A remote user, by their key.
-struct TestRemoteApiUser(String);
+pub(crate) struct TestRemoteApiUser(pub(crate) String);
 
 impl TestCluster {
-    /// Adds a user, and waits until n1 serves them.
-    fn add_user(&self, name: &str, role: &str) -> TestRemoteApiUser {
-        let created: IssuedUserKeyView =
-            self.pollux(&["user", "add", name, "--role", role, "-o", "json"]).success().json();
+    /// Adds a user, and waits until n1 serves them. Flags may follow the role.
+    pub(crate) fn add_user(&self, name: &str, role: &str) -> TestRemoteApiUser {
+        let created: IssuedUserKeyView = self.run(&format!("user add {name} --role {role} -o json")).success().json();
         wait_for("the port to open", || TcpStream::connect(https_address("n1")).map_err(|error| error.to_string()));
         TestRemoteApiUser(created.key)
     }
@@ -38,23 +37,35 @@ impl TestRemoteApiUser {
         CliOutput::capture(command)
     }
 
-    fn run(&self, words: &str) -> CliOutput {
+    pub(crate) fn run(&self, words: &str) -> CliOutput {
         self.run_at(&["n1"], words)
     }
 
-    fn bearer(&self) -> String {
+    pub(crate) fn bearer(&self) -> String {
         format!("authorization: Bearer {}", self.0)
     }
 
     /// Sends a request to n1 with exactly these headers. The key only serves to verify the node.
-    fn send(&self, request: &str, headers: &[&str]) -> impl Read + use<> {
+    pub(crate) fn send(&self, request: &str, headers: &[&str]) -> impl Read + use<> {
+        self.send_to("n1", request, headers, "")
+    }
+
+    fn send_to(&self, node: &str, request: &str, headers: &[&str], body: &str) -> impl Read + use<> {
         let tls = pollux_auth::client_config(self.0.parse::<ApiKeyWithCaPin>().unwrap()).unwrap();
-        let socket = TcpStream::connect(https_address("n1")).unwrap();
+        let socket = TcpStream::connect(https_address(node)).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         let mut stream = StreamOwned::new(ClientConnection::new(tls, "n1".try_into().unwrap()).unwrap(), socket);
         let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-        write!(stream, "{request} HTTP/1.1\r\nhost: n1:7443\r\n{headers}\r\n").unwrap();
+        write!(stream, "{request} HTTP/1.1\r\nhost: n1:7443\r\n{headers}\r\n{body}").unwrap();
         stream
+    }
+
+    /// The full response to a request with this user's key, and a JSON body.
+    pub(crate) fn call(&self, request: &str, body: &Value) -> String {
+        let (body, mut response) = (if body.is_null() { String::new() } else { body.to_string() }, String::new());
+        let headers = [&self.bearer(), "connection: close", &format!("content-length: {}", body.len())];
+        self.send_to("n1", request, &headers, &body).read_to_string(&mut response).unwrap();
+        response
     }
 
     /// The head of the response.
@@ -63,13 +74,13 @@ impl TestRemoteApiUser {
     }
 
     /// The full response.
-    fn response(&self, request: &str, headers: &[&str]) -> String {
+    pub(crate) fn response(&self, request: &str, headers: &[&str]) -> String {
         let mut response = String::new();
         self.send(request, &[headers, &["connection: close"]].concat()).read_to_string(&mut response).unwrap();
         response
     }
 
-    fn status(&self, request: &str, headers: &[&str]) -> u16 {
+    pub(crate) fn status(&self, request: &str, headers: &[&str]) -> u16 {
         self.head(request, headers)[9..12].parse().unwrap()
     }
 
@@ -85,7 +96,7 @@ impl TestRemoteApiUser {
 
 const SAME_ORIGIN: &str = "origin: https://n1:7443";
 
-fn read_head(stream: &mut impl Read) -> String {
+pub(crate) fn read_head(stream: &mut impl Read) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -283,7 +294,7 @@ fn operator_can_upload_but_not_use_host_paths() {
 }
 
 #[track_caller]
-fn assert_closed(mut console: impl Read, by: &str) {
+pub(crate) fn assert_closed(mut console: impl Read, by: &str) {
     let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
     assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console outlasts {by}: {ended:?}");
 }
@@ -315,6 +326,18 @@ fn cookie_is_same_origin_and_expires_with_key() {
     cluster.run("user key ops").success();
     assert_eq!((ops.status("GET /v1/vms", &[&cookie]), ops.status("GET /v1/vms", &[&ops.bearer()])), (401, 401));
     assert_closed(console, "a new key");
+}
+
+#[test]
+fn a_session_serves_all_nodes_and_outlives_the_one_that_began_it() {
+    let mut cluster = TestCluster::new(3);
+    let ops = cluster.add_user("ops", "operator");
+    let cookie = ops.sign_in();
+    wait_until("n2 to serve", || ops.run_at(&["n2"], "vm list"), |output| output.code == 0);
+    cluster.stop("n1");
+    let at_n2 = |request| read_head(&mut ops.send_to("n2", request, &[&cookie, SAME_ORIGIN], ""))[9..12].to_owned();
+    wait_until("the session to be accepted", || at_n2("GET /v1/vms"), |status| status == "200");
+    assert_eq!((at_n2("DELETE /v1/session"), at_n2("GET /v1/vms")), ("200".into(), "401".into()));
 }
 
 #[test]

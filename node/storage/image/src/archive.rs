@@ -6,7 +6,9 @@
 
 pub(crate) mod ova_manifest;
 pub(crate) mod ovf;
-mod tar_entries;
+pub(crate) mod tar_entries;
+
+use std::path::Path;
 
 use percent_encoding::percent_decode_str;
 
@@ -18,6 +20,7 @@ use crate::{
     detect::{self, DetectedImage},
     file_slice::{FileSlice, ImageReadError},
     header::{HEAD_BYTES, ImageRefusal},
+    import_source::ImportSourceError,
 };
 
 /// Extensions of files that are never disks.
@@ -28,6 +31,34 @@ const DISK_EXTENSIONS: [&str; 8] = ["vmdk", "qcow2", "raw", "img", "vhd", "vhdx"
 /// Tells whether a file that begins with `head` is a tar archive.
 pub(crate) fn is_tar(head: &[u8]) -> bool {
     head.get(257..).is_some_and(|rest| rest.starts_with(b"ustar"))
+}
+
+/// The files in a tar archive; `None` if `file` is not one. Blocks.
+///
+/// # Errors
+/// The archive is damaged, or over a limit.
+pub fn archive_entries(path: &Path, file: &FileSlice) -> Result<Option<Vec<ArchiveEntry>>, ImportSourceError> {
+    let list = || -> Result<_, ImageReadError> {
+        is_tar(&file.head(512)?).then(|| Ok(ArchiveEntries::list(file)?.iter().cloned().collect())).transpose()
+    };
+    list().map_err(|error| ImportSourceError::at(path, error))
+}
+
+/// Reads a file of an OVF package, and compares it with the `manifest`. Blocks.
+///
+/// # Errors
+/// The manifest is invalid, does not list the file, or contradicts it. `path` is the package.
+pub fn verify_with_manifest(
+    path: &Path,
+    manifest: &ArchiveEntry,
+    file: &ArchiveEntry,
+) -> Result<(), ImportSourceError> {
+    let verify = || -> Result<(), ImageReadError> {
+        let checksum = OvaManifest::read(&ArchiveEntries(vec![file.clone()]), manifest)?.checksum(file);
+        let unlisted = || ImageRefusal::NotInManifest { manifest: manifest.name.clone(), name: file.name.clone() };
+        checksum.ok_or_else(unlisted)?.verify(&tokio_util::sync::CancellationToken::new())
+    };
+    verify().map_err(|error| ImportSourceError::at(path, error))
 }
 
 /// The only disk in an archive, with the checksums that remain to be verified.

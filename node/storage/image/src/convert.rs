@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io,
-    process::Stdio,
+    os::fd::{OwnedFd, RawFd},
     sync::Arc,
     task::{Context, Poll},
 };
@@ -292,7 +292,7 @@ async fn export_qcow2<D: BlockBackend + ?Sized>(
 ) -> Result<ImageConvertReport, ImageConvertError> {
     let size = volume.size;
     volume.counts_reads = true;
-    let image = FileSlice { file: Arc::clone(&file), start: 0, bytes: empty_qcow2::bytes_max(size) };
+    let image = FileSlice { file: file.clone(), start: 0, bytes: empty_qcow2::bytes_max(size) };
     let mut target = FileDisk::new(image);
     let data = Bytes::from(empty_qcow2::qcow2(size));
     perform(&mut target, DiskOp::Write { offset: 0, data, durable: false }).await?;
@@ -351,7 +351,7 @@ async fn export_raw<D: BlockBackend>(
 
 /// Examines a disk from `at` on: returns the number of bytes covered, and the data among them, each piece with its
 /// offset.
-async fn read_next_extent(
+pub(crate) async fn read_next_extent(
     disk: &mut impl BlockBackend,
     at: u64,
 ) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
@@ -378,27 +378,30 @@ async fn read_next_extent(
 }
 
 /// Makes a connection: our end, and the end that becomes a descriptor of the child.
-fn socket_pair() -> Result<(UnixStream, Stdio), ImageConvertError> {
+pub(crate) fn socket_pair<T: From<OwnedFd>>() -> Result<(UnixStream, T), ImageConvertError> {
     let failed = |source| ImageConvertError::Io { what: "creating a socket pair", source };
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     let theirs = theirs.into_std().map_err(failed)?;
     theirs.set_nonblocking(false).map_err(failed)?;
-    Ok((ours, Stdio::from(std::os::fd::OwnedFd::from(theirs))))
+    Ok((ours, OwnedFd::from(theirs).into()))
 }
 
-fn serve_options(read_only: bool) -> NbdServeOptions {
+pub(crate) fn serve_options(read_only: bool) -> NbdServeOptions {
     NbdServeOptions { name: String::new(), read_only }
 }
 
 /// Describes to `qemu-img` the image behind its descriptor `descriptor`: with the format that we found, so that it does
 /// not guess, and without the backing file that the image may name.
-fn block_node(format: DiskImageFormat, descriptor: u32) -> String {
-    let connection = json!({ "driver": "nbd", "server": { "type": "fd", "str": descriptor.to_string() } });
-    let mut node = json!({ "driver": format.as_str(), "file": connection });
+pub(crate) fn block_node(format: DiskImageFormat, descriptor: RawFd) -> String {
+    let mut node = json!({ "driver": format.as_str(), "file": nbd_node(descriptor) });
     if format != DiskImageFormat::Raw {
         node["backing"] = Value::Null;
     }
     format!("json:{node}")
+}
+
+pub(crate) fn nbd_node(descriptor: RawFd) -> Value {
+    json!({ "driver": "nbd", "server": { "type": "fd", "str": descriptor.to_string() } })
 }
 
 /// Counts the traffic of a disk, syncs it at intervals, and refuses writes beyond a limit.

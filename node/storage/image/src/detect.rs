@@ -25,7 +25,8 @@ const UNSUPPORTED: &[(&[u8], &str, &str)] = &[
     (b"LUKS\xba\xbe", "encrypted (LUKS)", "decrypt it first, or add `--format raw` if the guest will decrypt it"),
 ];
 const DOWNLOAD_AGAIN: &str = "check its content, and download the image again";
-const CONVERT: &str = "convert it first (`qemu-img convert -O qcow2 FILE FILE.qcow2`)";
+const CONVERT: &str =
+    "add it with `pollux image add`, or convert it first (`qemu-img convert -O qcow2 FILE FILE.qcow2`)";
 
 /// Signatures of partition tables, boot sectors and file systems: byte offset and magic, as in libblkid.
 const DISK_SIGNATURES: &[(usize, &[u8])] = &[

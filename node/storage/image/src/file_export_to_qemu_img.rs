@@ -68,7 +68,7 @@ impl BlockBackend for FileDisk {
 }
 
 fn execute(slice: &FileSlice, size: u64, operation: DiskOp) -> Result<DiskOpOutput, DiskError> {
-    let (file, start) = (&*slice.file, slice.start);
+    let (file, start) = (slice.file.as_local().ok_or(Errno::ROFS.into()), slice.start);
     match operation {
         DiskOp::Read { offset, bytes } => {
             let mut buffer = vec![0; bytes as usize];
@@ -79,18 +79,25 @@ fn execute(slice: &FileSlice, size: u64, operation: DiskOp) -> Result<DiskOpOutp
         }
         DiskOp::Write { offset, data, durable } => {
             let failed = disk_error("writing", offset, data.len() as u64);
-            file.write_all_at(&data, start + offset).and_then(|()| sync(file, durable)).map_err(failed)?;
+            file.and_then(|file| file.write_all_at(&data, start + offset).and_then(|()| sync(file, durable)))
+                .map_err(failed)?;
             Ok(DiskOpOutput::Done)
         }
         // A file that is written here is new: what was not written is a hole.
         DiskOp::WriteZeroes { fast_only: true, .. } => Err(DiskError::NotFast),
         DiskOp::WriteZeroes { offset, bytes, durable, .. } | DiskOp::Trim { offset, bytes, durable } => {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            let punched = fallocate(file, flags, start + offset, bytes).map_err(io::Error::from);
-            punched.and_then(|()| sync(file, durable)).map_err(disk_error("punching a hole of", offset, bytes))?;
+            let punch = |file| {
+                fallocate(file, flags, start + offset, bytes)
+                    .map_err(io::Error::from)
+                    .and_then(|()| sync(file, durable))
+            };
+            file.and_then(punch).map_err(disk_error("punching a hole of", offset, bytes))?;
             Ok(DiskOpOutput::Done)
         }
-        DiskOp::Flush => file.sync_data().map(|()| DiskOpOutput::Done).map_err(disk_error("syncing", 0, size)),
+        DiskOp::Flush => {
+            file.and_then(File::sync_data).map(|()| DiskOpOutput::Done).map_err(disk_error("syncing", 0, size))
+        }
         DiskOp::BlockStatus { offset, bytes, extents_max } => {
             Ok(DiskOpOutput::Extents(extents(slice, size, (offset, bytes), extents_max.max(1))))
         }
@@ -114,7 +121,8 @@ fn extents(slice: &FileSlice, size: u64, (offset, bytes): (u64, u64), max: usize
     let (mut at, mut found) = (offset, Vec::new());
     while at < end && found.len() < max {
         let next = |from: SeekFrom| {
-            seek(&slice.file, from).map(|to| to.saturating_sub(slice.start).next_multiple_of(SECTOR).clamp(at, end))
+            seek(slice.file.as_local().ok_or(Errno::NOTSUP)?, from)
+                .map(|to| to.saturating_sub(slice.start).next_multiple_of(SECTOR).clamp(at, end))
         };
         let (data, to) = match next(SeekFrom::Data(slice.start + at)) {
             Ok(to) if to > at => (false, to),

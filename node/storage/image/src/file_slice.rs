@@ -1,13 +1,48 @@
 //! The byte range of a file that holds an image: the whole file or, for example, a disk inside an archive.
 
-use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
+use std::{fmt::Debug, fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
 use crate::header::ImageRefusal;
 
+/// A file that is read at any offset, on this host or on another.
+pub trait ImageFile: Debug + Send + Sync {
+    /// Reads some bytes; none at its end. Blocks.
+    ///
+    /// # Errors
+    /// Those of its storage.
+    fn read_some(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
+
+    /// The file itself, if it is on this host.
+    fn as_local(&self) -> Option<&File> {
+        None
+    }
+}
+
+impl ImageFile for File {
+    fn read_some(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.read_at(buffer, offset)
+    }
+
+    fn as_local(&self) -> Option<&File> {
+        Some(self)
+    }
+}
+
+/// The chunks of a file, in order.
+impl ImageFile for Vec<FileSlice> {
+    fn read_some(&self, buffer: &mut [u8], mut offset: u64) -> io::Result<usize> {
+        for chunk in self {
+            let Some(later) = offset.checked_sub(chunk.bytes) else { return chunk.read_at(buffer, offset) };
+            offset = later;
+        }
+        Ok(0)
+    }
+}
+
 /// A part of a file. Clones share the file.
 #[derive(Debug, Clone)]
-pub(crate) struct FileSlice {
-    pub(crate) file: Arc<File>,
+pub struct FileSlice {
+    pub(crate) file: Arc<dyn ImageFile>,
     /// First byte in the file.
     pub(crate) start: u64,
     /// Length in bytes.
@@ -26,6 +61,17 @@ pub(crate) enum ImageReadError {
 }
 
 impl FileSlice {
+    /// A whole file of this length.
+    pub fn new(file: impl ImageFile + 'static, bytes: u64) -> Self {
+        Self { file: Arc::new(file), start: 0, bytes }
+    }
+
+    /// Its length, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The `bytes` bytes at `offset`, if they are in range.
     pub(crate) fn slice(&self, offset: u64, bytes: u64) -> Option<Self> {
         offset.checked_add(bytes).filter(|end| *end <= self.bytes)?;
@@ -38,7 +84,7 @@ impl FileSlice {
         let length = buffer.len().min(left);
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..length).filter(|rest| !rest.is_empty()) {
-            match self.file.read_at(rest, self.start + offset + done as u64) {
+            match self.file.read_some(rest, self.start + offset + done as u64) {
                 Ok(0) => break,
                 Ok(bytes) => done += bytes,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -49,7 +95,10 @@ impl FileSlice {
     }
 
     /// The first `max` bytes, or as many as there are.
-    pub(crate) fn head(&self, max: usize) -> io::Result<Vec<u8>> {
+    ///
+    /// # Errors
+    /// Those of its storage.
+    pub fn head(&self, max: usize) -> io::Result<Vec<u8>> {
         let mut head = vec![0; max];
         let bytes = self.read_at(&mut head, 0)?;
         head.truncate(bytes);

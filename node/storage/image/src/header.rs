@@ -203,6 +203,21 @@ pub enum ImageRefusal {
     /// Its content is in other files.
     #[error("its content is in other files; merge them into one file on the source system (`qemu-img convert`)")]
     ExternalFiles,
+    /// It consists of too many files.
+    #[error("it consists of more than {max} files; merge them on the source system, or delete its snapshots")]
+    TooManyFiles {
+        /// The limit.
+        max: usize,
+    },
+    /// The program that unpacks it is not installed.
+    #[error("it is compressed; install the package {package}, or unpack it first")]
+    MissingProgram {
+        /// The Debian package.
+        package: &'static str,
+    },
+    /// A snapshot does not match its parent.
+    #[error("it is a snapshot whose parent has been modified since; repair the snapshot chain on the source system")]
+    ParentModified,
     /// It can be read only with a secret.
     #[error("it is encrypted; decrypt it on the source system")]
     Encrypted,
@@ -307,6 +322,15 @@ const COMPRESSION: u64 = 1 << 3;
 pub(crate) const SUBCLUSTERS: u64 = 1 << 4;
 
 fn qcow2(head: &[u8]) -> Result<u64, ImageRefusal> {
+    let size = qcow2_layer(head)?;
+    if be64(head, 8) != Some(0) || be32(head, 16) != Some(0) {
+        return Err(ImageRefusal::BackingFile);
+    }
+    Ok(size)
+}
+
+/// The size of a qcow2 that needs no other file, except perhaps a backing file.
+pub(crate) fn qcow2_layer(head: &[u8]) -> Result<u64, ImageRefusal> {
     let format = DiskImageFormat::Qcow2;
     let malformed = |reason| ImageRefusal::Malformed { format, reason };
     let short = || ImageRefusal::Truncated { bytes: head.len() as u64 };
@@ -319,9 +343,6 @@ fn qcow2(head: &[u8]) -> Result<u64, ImageRefusal> {
     let features = qcow2_features(head).ok_or_else(short)?;
     if let Some(since) = crate::incremental::since(head) {
         return Err(ImageRefusal::Incremental { since });
-    }
-    if be64(head, 8).ok_or_else(short)? != 0 || be32(head, 16).ok_or_else(short)? != 0 {
-        return Err(ImageRefusal::BackingFile);
     }
     if !(9..=21).contains(&be32(head, 20).ok_or_else(short)?) {
         return Err(malformed("its cluster size is invalid"));
@@ -351,6 +372,12 @@ pub(crate) fn qcow2_features(head: &[u8]) -> Option<u64> {
 pub(crate) const SECTOR: u64 = 512;
 
 fn vmdk(head: &[u8]) -> Result<u64, ImageRefusal> {
+    let (size, text) = vmdk_layer(head)?;
+    descriptor(text).map(|()| size)
+}
+
+/// The size of a VMDK in one file, and its embedded descriptor.
+pub(crate) fn vmdk_layer(head: &[u8]) -> Result<(u64, &[u8]), ImageRefusal> {
     let format = DiskImageFormat::Vmdk;
     let malformed = |reason| ImageRefusal::Malformed { format, reason };
     let short = || ImageRefusal::Truncated { bytes: head.len() as u64 };
@@ -379,8 +406,7 @@ fn vmdk(head: &[u8]) -> Result<u64, ImageRefusal> {
     if end > HEAD_BYTES {
         return Err(malformed("its descriptor is too long"));
     }
-    descriptor(text)?;
-    capacity.checked_mul(SECTOR).ok_or_else(|| malformed("its size is invalid"))
+    Ok((capacity.checked_mul(SECTOR).ok_or_else(|| malformed("its size is invalid"))?, text))
 }
 
 /// Checks a VMDK descriptor: it must list one extent, the file itself, and no parent.

@@ -113,7 +113,7 @@ impl ImportSourceFile {
     }
 
     pub(crate) fn full_slice(&self) -> FileSlice {
-        FileSlice { file: Arc::clone(&self.file), start: 0, bytes: self.stamp.0 }
+        FileSlice { file: self.file.clone(), start: 0, bytes: self.stamp.0 }
     }
 
     /// Checks that nobody has written to it since it was opened, according to the kernel.
@@ -123,10 +123,16 @@ impl ImportSourceFile {
     }
 
     pub(crate) fn source_error(&self, error: ImageReadError) -> ImportSourceError {
-        let path = self.path.clone();
-        match error {
-            ImageReadError::Read(source) => ImportSourceError::Read { path, source },
-            ImageReadError::Refused(refused) => ImportSourceError::Refused { path, refused },
+        ImportSourceError::at(&self.path, error)
+    }
+}
+
+impl ImportSourceError {
+    pub(crate) fn at(path: &Path, error: impl Into<ImageReadError>) -> Self {
+        let path = path.to_owned();
+        match error.into() {
+            ImageReadError::Read(source) => Self::Read { path, source },
+            ImageReadError::Refused(refused) => Self::Refused { path, refused },
         }
     }
 }

@@ -8,12 +8,13 @@ use crate::header::{ImageHeader, ImageRefusal};
 /// Part of the output of `qemu-img info --output=json`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct QemuImgInfo {
+pub(crate) struct QemuImgInfo {
     format: String,
-    virtual_size: u64,
+    pub(crate) virtual_size: u64,
     #[serde(default)]
-    encrypted: bool,
-    backing_filename: Option<String>,
+    pub(crate) encrypted: bool,
+    pub(crate) backing_filename: Option<String>,
+    pub(crate) backing_filename_format: Option<String>,
     full_backing_filename: Option<String>,
     format_specific: Option<Value>,
     #[serde(default)]

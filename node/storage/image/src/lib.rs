@@ -15,13 +15,18 @@
 //! a user that owns nothing, without a network, with time and memory limits ([`qemu_img`]). So it can neither open nor
 //! reach a file that an image names.
 //!
+//! The daemon imports only images in one file. The CLI also reads those that consist of several ([`LayeredImage`]), in
+//! any format of `qemu-img`, and sends their content to the daemon ([`DiskStreamSender`]).
+//!
 //! The caller owns an import or export. Dropping it kills the child; the data written so far remains.
 //!
 //! This package must never depend on volumes or VMs: it reads and writes a [`Disk`](pollux_disk::Disk).
 
 mod archive;
 mod convert;
+mod decompress;
 mod detect;
+mod disk_stream;
 mod empty_qcow2;
 mod file_export_to_qemu_img;
 mod file_slice;
@@ -31,16 +36,22 @@ mod header;
 mod import_source;
 mod incremental;
 mod info_crosscheck;
+mod layered;
 mod qcow2;
 mod qemu_img;
 mod truncation;
 mod writeback_limit;
 
+pub use archive::{archive_entries, tar_entries::ArchiveEntry, verify_with_manifest};
 pub use convert::{
     ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageExportFormat, InspectedImage, UntruncatedImage,
     export, import,
 };
+pub use decompress::{decompress, is_compressed};
+pub use disk_stream::{DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received};
+pub use file_slice::{FileSlice, ImageFile};
 pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
 pub use import_source::{ImportSourceError, SourceImage};
 pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};
+pub use layered::{LayeredImage, NamedFile, ReferencedFiles};
 pub use qemu_img::{QemuImg, QemuImgError, QemuImgLimits, QemuImgSandboxUser};

@@ -30,8 +30,8 @@ use tokio::{
 const STDERR_MAX: usize = 4 * 1024;
 /// Maximum length of its description of an image, in bytes.
 const STDOUT_MAX: usize = 256 * 1024;
-/// Maximum number of open descriptors.
-const DESCRIPTORS: u32 = 64;
+/// Maximum number of open descriptors. Each extent of a VMDK needs three.
+const DESCRIPTORS: u32 = 1024;
 
 /// The user that it runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,7 +171,7 @@ impl QemuImg {
         Ok(QemuImgExit { status, output, stderr: one_line(&stderr) })
     }
 
-    fn command(&self, limits: QemuImgLimits) -> Command {
+    pub(crate) fn command(&self, limits: QemuImgLimits) -> Command {
         let mut command = Command::new("/usr/bin/prlimit");
         command.arg(format!("--cpu={}", limits.cpu_s)).arg(format!("--as={}", limits.memory_bytes));
         command.args(["--fsize=0", "--core=0"]).arg(format!("--nofile={DESCRIPTORS}")).arg("--");
@@ -198,7 +198,7 @@ async fn read_capped(stream: Option<impl AsyncRead + Unpin>, max: usize) -> Vec<
 }
 
 /// Puts its output on one line, without control characters: it may contain text from the image.
-fn one_line(stderr: &[u8]) -> String {
+pub(crate) fn one_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let text: String = lines.join("; ").chars().map(|c| if c.is_control() { '?' } else { c }).collect();

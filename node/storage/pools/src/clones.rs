@@ -83,10 +83,14 @@ impl NodeStorage {
         let point = if let Some(snapshot) = it.snapshot.as_ref().filter(|_| state.level >= BACKGROUND_CLONES_SINCE) {
             self.0.pins.lock().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
         } else {
-            // The source is a snapshot, or its guest is paused until this is done.
-            let origin = state.volume_of_replica(source).ok_or(ReplicaCloneError::Gone)?;
-            location.pool.point_in_time(&replica_name(origin.id, source))?
+            // The source is a snapshot or an image, or its guest is paused until this is done.
+            let cached = || state.images.cached.get(&source).map(|cached| cached.filled_as);
+            let origin = state.volume_of_replica(source).map(|origin| origin.id).or_else(cached);
+            location.pool.point_in_time(&replica_name(origin.ok_or(ReplicaCloneError::Gone)?, source))?
         };
+        if state.volume_of_replica(source).is_none_or(|origin| origin.image.is_some()) {
+            point.allow_copying();
+        }
         let is_known = || self.state().volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(&replica));
         Ok(location.create_clone(&point, it.stored_bytes(), &|| is_known() && !self.0.cancel.is_cancelled())?)
     }

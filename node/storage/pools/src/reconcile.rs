@@ -74,6 +74,7 @@ impl NodeStorage {
         let (mut applied, mut opened) = (self.0.consensus.watch(), self.0.pools.watch());
         let (reported, mut baseline, mut pools) = (ReportedFailures::default(), Baseline::default(), BTreeSet::new());
         let (mut check_all, mut retry_at, mut recycle_bin) = (true, None::<Instant>, RecycleBin::default());
+        let mut cached_images = pollux_state::image::Images::default().cached;
         // Cloning may take minutes, so each clone has a task of its own.
         let (mut cloning, mut clones) = (BTreeSet::new(), tokio::task::JoinSet::new());
         loop {
@@ -86,6 +87,10 @@ impl NodeStorage {
             let (changed, mut has_removed) = local_changes(&state, &baseline, &pools);
             has_removed |= state.recycle_bin.has_lost_replicas_since(&recycle_bin, &pools);
             recycle_bin = state.recycle_bin.clone();
+            let mut uncached = state.images.cached.changed_since(&cached_images).filter_map(|(_, [before, _])| before);
+            has_removed |= uncached.any(|cached| pools.contains(&cached.pool));
+            drop(uncached);
+            cached_images = state.images.cached.clone();
             baseline = state.baseline();
             check_all |= retry_at.is_some() && (has_removed || !changed.is_empty());
             let volumes = if check_all { state.volumes_on(self.0.me.node).collect() } else { changed };
@@ -251,7 +256,9 @@ impl NodeStorage {
             };
             for name in found.into_iter().map(|found| found.name) {
                 let Some(replica) = parse_replica_name(&name) else { continue };
-                let is_wanted = state.volume_of_replica(replica).is_some() || state.recycle_bin.has_replica(replica);
+                let is_wanted = state.volume_of_replica(replica).is_some()
+                    || state.recycle_bin.has_replica(replica)
+                    || state.images.cached.contains_key(&replica);
                 if is_wanted || !state.has_issued(replica) {
                     continue;
                 }

@@ -129,6 +129,7 @@ impl NodeStorage {
     pub(super) fn proposal(&self, command: Command) -> Proposal {
         Proposal {
             user: None,
+            scope: None,
             trigger: None,
             id: self.0.minter.next_id(),
             by: self.0.me.node,

@@ -31,7 +31,8 @@ impl Minio {
     }
 
     fn start_with(tls: Option<&CertifiedKey<KeyPair>>) -> Self {
-        let installer = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/minio")).output().unwrap();
+        let installer =
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/tool")).arg("minio").output().unwrap();
         assert!(installer.status.success(), "{}", String::from_utf8_lossy(&installer.stderr));
         let data = tempfile::tempdir().unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();

@@ -106,8 +106,15 @@ impl PlayedHost {
     /// Proposes a command, with a daemon's retries.
     pub(super) async fn commit(&self, command: Command) -> Result<ApplyOutcome> {
         let (started, is_claim) = (Instant::now(), matches!(command, Command::Vm(VmCommand::Claim { .. })));
-        let proposal =
-            Proposal { id: OpId(rand::random()), by: self.node, at: now_ms(), user: None, trigger: None, command };
+        let proposal = Proposal {
+            id: OpId(rand::random()),
+            by: self.node,
+            at: now_ms(),
+            user: None,
+            scope: None,
+            trigger: None,
+            command,
+        };
         let applied = loop {
             if let Some(applied) = self.consensus.propose(&self.endpoint, proposal.clone(), ATTEMPT_TIMEOUT).await {
                 break applied;

@@ -22,7 +22,10 @@ const TICKS_PER_S: f64 = 100.0;
 pub(super) async fn reads(cluster: &LargeCluster<'_>, runs: u32) -> Result<Vec<Figure>> {
     let node = if cluster.leader("n1").await?.0 == "n2" { "n3" } else { "n2" };
     let (host, api) = (cluster.lab.host(node)?, cluster.api(node)?);
-    let key = api.add_user(&AddUser { name: "bench".into(), role: UserRole::Operator }).await?.key;
+    let key = api
+        .add_user(&AddUser { name: "bench".into(), role: UserRole::Operator, tags: Vec::new(), networks: Vec::new() })
+        .await?
+        .key;
     let url = retry("the web UI", async || {
         let port = api.access().await?.ports.into_iter().find(|port| port.node == node);
         port.and_then(|port| port.url).context("its port is closed")

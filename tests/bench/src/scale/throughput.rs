@@ -79,7 +79,13 @@ async fn create_and_delete(cluster: &LargeCluster<'_>) -> Result<f64> {
         let node = &cluster.host(client).name;
         for name in names(client) {
             let pools = vec![format!("{node}:main")];
-            api.create_volume(&CreateVolume { name: name.clone(), size_bytes: 1 << 30, pools }).await?;
+            api.create_volume(&CreateVolume {
+                name: name.clone(),
+                size_bytes: 1 << 30,
+                pools,
+                managed_by: String::new(),
+            })
+            .await?;
             api.create_vm(&cluster.new_vm(&name, node, &[&name])?).await?;
         }
         anyhow::Ok(())

@@ -48,6 +48,7 @@ fn check_create_vm(request: CreateVm) {
             vlan: nic.vlan,
             trunk,
             disconnected: false,
+            model: Default::default(),
         })
     };
     let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
@@ -77,6 +78,8 @@ fn check_create_vm(request: CreateVm) {
         max_vcpus: None,
         max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
+        annotations: None,
+        sata_disks: 0,
     };
     match spec.validate() {
         Ok(()) => {

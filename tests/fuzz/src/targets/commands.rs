@@ -56,7 +56,7 @@ impl FuzzedProposalLog {
 
     fn propose(&mut self, by: NodeId, at: u64, command: Command) {
         let id = OpId(u128::from(self.index).to_be_bytes());
-        self.apply(Proposal { user: None, trigger: None, id, by, at, command });
+        self.apply(Proposal { user: None, scope: None, trigger: None, id, by, at, command });
     }
 
     /// Three nodes in their first incarnations, and a volume.
@@ -277,6 +277,8 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         max_vcpus: None,
         max_memory_mib: None,
         priority: VmPlacementPriority::Normal,
+        annotations: None,
+        sata_disks: 0,
     };
     for _ in 0..input.int_in_range(0..=2)? {
         let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);

@@ -18,6 +18,7 @@ mod page_frame;
 mod qmp_lines;
 mod replica_log;
 mod replica_session;
+mod vm_descriptions;
 mod vm_files;
 
 macro_rules! targets {

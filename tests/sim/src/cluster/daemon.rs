@@ -163,8 +163,15 @@ async fn serve(
     }
     let overstates = host.recorder.control == Some(ClusterSimNegativeControl::LevelOverstated);
     let facts = host_info(if overstates { LEVEL } else { level });
-    let proposal =
-        |command| Proposal { user: None, trigger: None, id: ids.next_id(), by: host.id, at: host.wall_ms(), command };
+    let proposal = |command| Proposal {
+        user: None,
+        scope: None,
+        trigger: None,
+        id: ids.next_id(),
+        by: host.id,
+        at: host.wall_ms(),
+        command,
+    };
     let incarnation = begin_incarnation(consensus, host.id, (host.address, facts), proposal).await?;
     consensus.announce_incarnation(incarnation);
     confirm_current(consensus).await;

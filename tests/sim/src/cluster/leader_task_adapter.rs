@@ -64,7 +64,15 @@ impl LeaderContext for SimLeaderTaskAdapter {
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        Proposal { user: None, trigger: None, id: self.ids.next_id(), by: self.host.id, at: self.now(), command }
+        Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: self.ids.next_id(),
+            by: self.host.id,
+            at: self.now(),
+            command,
+        }
     }
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {

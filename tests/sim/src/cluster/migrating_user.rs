@@ -41,7 +41,8 @@ impl SimMigratingUser {
     /// Proposes `command` through the given host.
     pub(super) fn propose(&mut self, host: &SimHost, command: Command) -> OpId {
         let id = OpId(self.rng.bytes());
-        let proposal = Proposal { user: None, trigger: None, id, by: host.id, at: host.wall_ms(), command };
+        let proposal =
+            Proposal { user: None, scope: None, trigger: None, id, by: host.id, at: host.wall_ms(), command };
         self.recorder.note(format!("the user asks {} for {:?}", host.name, proposal.command));
         self.pending.insert(id, 1);
         // The proposal is lost if no daemon is running.

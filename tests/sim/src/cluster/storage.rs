@@ -39,7 +39,10 @@ impl SimDaemonStorage {
     /// Proposes until the log has decided, and waits until [`Self::state`] shows the outcome.
     pub(super) async fn commit(&self, command: Command) {
         let (id, by, at) = (self.ids.next_id(), self.host.id, self.host.wall_ms());
-        let applied = self.log.propose_until_decided(Proposal { user: None, trigger: None, id, by, at, command }).await;
+        let applied = self
+            .log
+            .propose_until_decided(Proposal { user: None, scope: None, trigger: None, id, by, at, command })
+            .await;
         // Without a log the daemon ends.
         let _ = self.log.watch().wait_for(|view| view.applied >= applied.index).await;
     }

@@ -86,7 +86,7 @@ impl SimCluster<'_> {
             let key = CertificateFingerprint::compute(identity.public_key()).0;
             let first_entry = (number == 1).then(|| {
                 let command = Command::Found { cluster, name: name.clone(), address, key };
-                Proposal { user: None, trigger: None, id: OpId(rng.bytes()), by: id, at: 1, command }
+                Proposal { user: None, scope: None, trigger: None, id: OpId(rng.bytes()), by: id, at: 1, command }
             });
             let mut host = SimHost::new(id, &name, address, identity, recorder.clone(), marker_dir, rng.bits());
             (host.first_entry, host.retention) = (first_entry, retention);

@@ -227,7 +227,7 @@ impl HealingWorld {
     pub(super) fn append(&mut self, by: NodeId, command: impl Into<Command>) -> Result<ApplyOutcome, String> {
         self.entries += 1;
         let (id, trigger) = (OpId(self.rng.bytes()), Some("simulated".to_owned()));
-        let proposal = Proposal { id, by, at: self.now, user: None, trigger, command: command.into() };
+        let proposal = Proposal { id, by, at: self.now, user: None, scope: None, trigger, command: command.into() };
         let before = self.state.clone();
         let outcome =
             self.state.apply_with(&self.settings.rules.clone().unwrap_or_default(), self.entries, &proposal).outcome;

@@ -87,7 +87,8 @@ impl ProtocolSimWorld {
     pub(super) fn send_proposal(&mut self, process: SimDaemonId, id: OpId) {
         let by = self.nodes[process.node].id;
         let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
-        let proposal = Proposal { user: None, trigger: None, id, by, at: open.at, command: open.command.clone() };
+        let proposal =
+            Proposal { user: None, scope: None, trigger: None, id, by, at: open.at, command: open.command.clone() };
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
         self.schedule_task(process, timeout, SimDaemonTask::Retry { id });
         if self.should_fail(self.profile.lose) {

@@ -168,6 +168,7 @@ impl ProtocolSimWorld {
     fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
         Proposal {
             user: None,
+            scope: None,
             trigger: None,
             id: OpId(self.rng.bytes()),
             by: self.nodes[node].id,

@@ -33,6 +33,7 @@ impl VmActor {
         }
         let proposal = Proposal {
             user: None,
+            scope: None,
             trigger: None,
             id: self.shared.next_id(),
             by: self.me.node,
@@ -73,7 +74,7 @@ impl VmActor {
         self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
             let Ok(heard) = timeout(FIRST_FRAME_TIMEOUT, guest.first_frame()).await else { return };
             let command = Command::HeardAgain { op, silence_ms: downtime.until_ms(heard) };
-            let proposal = Proposal { user: None, trigger: None, id, by, at: wall.now(), command };
+            let proposal = Proposal { user: None, scope: None, trigger: None, id, by, at: wall.now(), command };
             // Nobody waits for it, so there is a single attempt.
             if timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal)).await.is_err() {
                 tracing::debug!(%op, "the time of the guest's first frame may be missing in the log");
@@ -104,6 +105,7 @@ impl VmActor {
             tracing::info!(%parts, "outage ended");
             let proposal = Proposal {
                 user: None,
+                scope: None,
                 trigger: None,
                 id,
                 by,

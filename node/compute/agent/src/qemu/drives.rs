@@ -163,7 +163,8 @@ impl GuestDrives {
                 DiskRole::Data => {
                     let slot = slots.get(&disk.volume).copied().unwrap_or_default();
                     drives.tasks.spawn(server.serve_disk(drive));
-                    theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), socket });
+                    let sata_port = request.spec.is_sata(disk.volume).then_some(theirs.disks.len());
+                    theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), sata_port, socket });
                     attached.slot = Some(slot);
                 }
                 DiskRole::Iso(number) => {

@@ -329,7 +329,7 @@ pub(super) async fn create_nic(
 ) -> GuestResult<(NicPortQemuEndpoint, NicTapFd)> {
     let mtu = nic.advertised_mtu().map(u16::try_from).transpose().map_err(error_context("a NIC's MTU"))?;
     let (wire, tap) = NicPortQemuEndpoint::open(offloads).await.map_err(error_context("a NIC"))?;
-    Ok((wire, NicTapFd { slot, mac: nic.mac.to_string(), tap, mtu }))
+    Ok((wire, NicTapFd { slot, mac: nic.mac.to_string(), tap, mtu, e1000e: !nic.model.is_virtio() }))
 }
 
 /// Stops NIC ports; their TAPs are gone when this returns.

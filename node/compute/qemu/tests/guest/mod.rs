@@ -276,7 +276,7 @@ pub fn exists(pid: i32) -> bool {
 pub async fn nic(number: u8, offloads: bool) -> (NicTapFd, NicPortQemuEndpoint) {
     let (wire, tap) = NicPortQemuEndpoint::open(offloads).await.unwrap();
     let slot = usize::from(number) - 1;
-    (NicTapFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
+    (NicTapFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None, e1000e: false }, wire)
 }
 
 /// The next frame on a wire, if one comes within this time.

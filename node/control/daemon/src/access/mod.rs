@@ -1,5 +1,7 @@
-//! Remote access: users, and the HTTPS listener with its certificates.
+//! Remote access: users, their sessions and limits, and the HTTPS listener with its certificates.
 
 pub(crate) mod https;
 pub(crate) mod https_ca;
+mod sign_in;
+mod single_sign_on;
 pub(crate) mod users;

@@ -9,7 +9,9 @@ use pollux_http::{Users, caller};
 use pollux_state::{
     AccessCommand, ClusterState, Refusal,
     access::{AccessRole, User},
+    access_scope::AccessScope,
     feature_level::USERS_SINCE,
+    invalid_setting::InvalidSetting,
     node::Node,
 };
 
@@ -19,7 +21,7 @@ use crate::{
     peers::{rpc::ask, rpc_client},
 };
 
-const fn role(role: UserRole) -> AccessRole {
+pub(super) const fn role_from_api(role: UserRole) -> AccessRole {
     match role {
         UserRole::Viewer => AccessRole::Viewer,
         UserRole::Operator => AccessRole::Operator,
@@ -27,13 +29,38 @@ const fn role(role: UserRole) -> AccessRole {
     }
 }
 
-pub(crate) fn view((name, user): (&String, &User)) -> UserView {
-    let role = match user.role {
+pub(super) const fn role_view(role: AccessRole) -> UserRole {
+    match role {
         AccessRole::Viewer => UserRole::Viewer,
         AccessRole::Operator => UserRole::Operator,
         AccessRole::Admin => UserRole::Admin,
-    };
-    UserView { name: name.clone(), role, key_since: user.since }
+    }
+}
+
+/// Keeps the order of the tags, since the first is the default.
+pub(super) fn scope_from_api(tags: &[String], networks: &[String]) -> Result<AccessScope, ApiError> {
+    let networks = networks
+        .iter()
+        .map(|network| network.trim().parse().map_err(|error: InvalidSetting| refusal_error(&error.into())));
+    Ok(AccessScope {
+        tags: tags.iter().map(|tag| tag.trim().to_lowercase()).collect(),
+        networks: networks.collect::<Result<_, _>>()?,
+    })
+}
+
+pub(super) fn network_views(scope: &AccessScope) -> Vec<String> {
+    scope.networks.iter().map(ToString::to_string).collect()
+}
+
+pub(super) fn view((name, user): (&String, &User)) -> UserView {
+    UserView {
+        name: name.clone(),
+        role: role_view(user.role),
+        key_since: user.since,
+        tags: user.scope.tags.clone(),
+        networks: network_views(&user.scope),
+        single_sign_on: user.subject.is_some(),
+    }
 }
 
 fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
@@ -54,12 +81,29 @@ impl Users for DaemonApiService {
         Ok(self.applied().access.users.iter().map(view).collect())
     }
 
-    async fn add_user(&self, AddUser { name, role: requested }: AddUser) -> Result<IssuedUserKeyView, ApiError> {
-        self.with_new_key(&name, |key| AccessCommand::AddUser { name: name.clone(), role: role(requested), key }).await
+    async fn add_user(&self, AddUser { name, role, tags, networks }: AddUser) -> Result<IssuedUserKeyView, ApiError> {
+        let scope = Some(Box::new(scope_from_api(&tags, &networks)?)).filter(|scope| !scope.is_unlimited());
+        self.with_new_key(&name, |key| AccessCommand::AddUser {
+            name: name.clone(),
+            role: role_from_api(role),
+            key,
+            scope,
+        })
+        .await
     }
 
-    async fn set_user(&self, name: &str, request: SetUserRole) -> Result<UserView, ApiError> {
-        self.propose(AccessCommand::SetRole { name: name.to_owned(), role: role(request.role) }.into()).await?;
+    async fn set_user(
+        &self,
+        name: &str,
+        SetUserRole { role, tags, networks }: SetUserRole,
+    ) -> Result<UserView, ApiError> {
+        let (old, changes_scope) = (find_user(&*self.state().await, name)?, tags.is_some() || networks.is_some());
+        if role.is_none() && !changes_scope {
+            return Err(ApiError::invalid("give `role`, `tags` or `networks`"));
+        }
+        let scope = scope_from_api(&tags.unwrap_or(old.tags), &networks.unwrap_or(old.networks))?;
+        let (role, scope) = (role_from_api(role.unwrap_or(old.role)), changes_scope.then(|| Box::new(scope)));
+        self.propose(AccessCommand::SetRole { name: name.to_owned(), role, scope }.into()).await?;
         find_user(&self.applied(), name)
     }
 

@@ -1,6 +1,6 @@
 //! API handlers for backups and their tasks.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use pollux_api::{
     ApiError, BackupDetailView, BackupDiskView, BackupTaskState, BackupTaskView, BackupView, CreateBackup, ErrorCode,
@@ -28,6 +28,7 @@ use crate::{
     api_helpers::{DaemonApiService, check_host_paths, refusal_error},
     name_lookup::find_vm,
     peers::{rpc::ask, rpc_client},
+    visibility,
 };
 
 impl Backups for DaemonApiService {
@@ -55,7 +56,7 @@ impl Backups for DaemonApiService {
     }
 
     async fn backup(&self, name: &str, id: &str) -> Result<BackupDetailView, ApiError> {
-        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        let (repository, _permit) = (self.repository_of(name, id).await?, api_permit(&self.0).await?);
         let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
         let disk = |it: &DiskContents| BackupDiskView {
             name: it.name.clone(),
@@ -88,7 +89,7 @@ impl Backups for DaemonApiService {
     }
 
     async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
-        let (repository, id, api) = (self.current_repository(name).await?, parse_id(id)?, Self(Arc::clone(&self.0)));
+        let (repository, id, api) = (self.repository_of(name, id).await?, parse_id(id)?, Self(Arc::clone(&self.0)));
         // It goes on if the client leaves, so that no half-made VM remains.
         let restore = Box::pin(async move { api.restore(&repository, id, request, None).await });
         self.worker()?.run_detached(with_caller(restore)).await.unwrap_or_else(|| {
@@ -97,7 +98,7 @@ impl Backups for DaemonApiService {
     }
 
     async fn prove_backup(&self, name: &str, id: &str, request: ProveBackup) -> Result<BackupTaskView, ApiError> {
-        let (repository, _permit) = (self.current_repository(name).await?, api_permit(&self.0).await?);
+        let (repository, _permit) = (self.repository_of(name, id).await?, api_permit(&self.0).await?);
         let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
         let (info, definition) = (&open.contents.info, Definition::parse(&open.contents)?);
         // The task runs without a user.
@@ -108,7 +109,16 @@ impl Backups for DaemonApiService {
 
     async fn backup_tasks(&self) -> Result<Vec<BackupTaskView>, ApiError> {
         let state = self.applied();
-        blocking(move || state.backups.tasks.values().map(|task| views::task(&state, task)).collect()).await
+        blocking(move || {
+            state
+                .backups
+                .tasks
+                .values()
+                .filter(|task| visibility::vm_id(&state, task.vm))
+                .map(|task| views::task(&state, task))
+                .collect()
+        })
+        .await
     }
 
     async fn backup_task(&self, id: &str) -> Result<BackupTaskView, ApiError> {
@@ -154,7 +164,24 @@ impl DaemonApiService {
             .list(vm)
             .await
             .map_err(|error| worker_error(&self.0, name, &error))?;
-        Ok(list.backups.into_iter().map(|info| views::backup(name, info)).collect())
+        Ok(self.visible_backups(list.backups).map(|info| views::backup(name, info)).collect())
+    }
+
+    /// A user with limits has the backups of the VMs that they have now.
+    fn visible_backups(&self, all: Vec<BackupInfo>) -> impl Iterator<Item = BackupInfo> + use<> {
+        let own = || self.applied().vms.values().filter(|vm| visibility::vm(vm)).map(vm_identity).collect();
+        let own: Option<BTreeSet<String>> = (!visibility::everything()).then(own);
+        all.into_iter().filter(move |info| own.as_ref().is_none_or(|own| own.contains(&info.vm_identity)))
+    }
+
+    /// The repository of a backup, unless that backup is hidden from the user.
+    async fn repository_of(&self, name: &str, id: &str) -> Result<BackupRepository, ApiError> {
+        let repository = self.current_repository(name).await?;
+        if !visibility::everything() {
+            let _permit = api_permit(&self.0).await?;
+            self.find_backup(&repository, id).await?;
+        }
+        Ok(repository)
     }
 
     async fn find_backup(
@@ -168,7 +195,7 @@ impl DaemonApiService {
             ApiError::new(ErrorCode::BackupNotFound, format!("repository {name} has no backup {id}"))
                 .todo("see `pollux backup list`")
         };
-        Ok((worker, list.backups.into_iter().find(|it| it.id == number).ok_or_else(missing)?))
+        Ok((worker, self.visible_backups(list.backups).find(|it| it.id == number).ok_or_else(missing)?))
     }
 }
 
@@ -179,7 +206,7 @@ pub(crate) async fn serve_disk(
     id: &str,
     disk: &str,
 ) -> Result<Box<dyn Duplex>, ApiError> {
-    let open = open_backup(&api.0, &api.current_repository(name).await?, parse_id(id)?).await?;
+    let open = open_backup(&api.0, &api.repository_of(name, id).await?, parse_id(id)?).await?;
     let contents = open.contents.disks.iter().find(|it| it.name == disk).cloned();
     let contents =
         contents.ok_or_else(|| ApiError::new(ErrorCode::BackupNotFound, format!("backup {id} has no disk {disk}")))?;
@@ -209,5 +236,10 @@ fn parse_id(id: &str) -> Result<u64, ApiError> {
 fn find_task<'a>(state: &'a ClusterState, id: &str) -> Result<&'a BackupTask, ApiError> {
     let id =
         BackupTaskId(id.parse().map_err(|_| ApiError::invalid(format!("{id:?} is not the number of a backup task")))?);
-    state.backups.tasks.get(&id).ok_or_else(|| refusal_error(&Refusal::NoSuchBackupTask(id)))
+    state
+        .backups
+        .tasks
+        .get(&id)
+        .filter(|task| visibility::vm_id(state, task.vm))
+        .ok_or_else(|| refusal_error(&Refusal::NoSuchBackupTask(id)))
 }

@@ -36,19 +36,14 @@ impl BackupJobs for DaemonApiService {
                 ApiError::invalid("a backup job needs VMs and a schedule").todo("give --vms, and --at or --every")
             );
         }
-        let defaults = BackupJobSettings {
-            repository: destination(&state, given.repository.as_deref())?,
-            vms: VmSelection::Only(BTreeSet::new()),
-            schedule: String::new(),
-            zone: "UTC".into(),
-            keep: KEEP_DEFAULT.into(),
-            proof: None,
-            paused: false,
-            overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
-        };
-        let settings = blocking(move || changed(&state, defaults, given)).await??;
+        let settings = blocking(move || new_settings(&state, given)).await??;
         self.propose(BackupCommand::CreateBackupJob { name: name.clone(), settings }.into()).await?;
         self.job_view(&name).await
+    }
+
+    async fn plan_backup_job(&self, request: CreateBackupJob) -> Result<BackupJobView, ApiError> {
+        let (state, now) = (self.state().await, self.0.wall.now());
+        blocking(move || Ok(settings_view(&state, request.name, new_settings(&state, request.settings)?, now))).await?
     }
 
     async fn set_backup_job(&self, name: &str, request: SetBackupJob) -> Result<BackupJobView, ApiError> {
@@ -89,6 +84,21 @@ fn find_job<'a>(state: &'a ClusterState, name: &str) -> Result<&'a BackupJob, Ap
     state.backups.job_named(name).ok_or_else(missing)
 }
 
+fn new_settings(state: &ClusterState, given: SetBackupJob) -> Result<BackupJobSettings, ApiError> {
+    let defaults = BackupJobSettings {
+        repository: destination(state, given.repository.as_deref())?,
+        vms: VmSelection::Only(BTreeSet::new()),
+        schedule: String::new(),
+        zone: "UTC".into(),
+        keep: KEEP_DEFAULT.into(),
+        proof: None,
+        paused: false,
+        overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
+        managed_by: String::new(),
+    };
+    changed(state, defaults, given)
+}
+
 /// The settings after a change, in their normal forms. It reads the host's time zone database.
 fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -> Result<BackupJobSettings, ApiError> {
     let invalid =
@@ -112,6 +122,7 @@ fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -
         }),
         paused: change.paused.unwrap_or(old.paused),
         overdue_after_ms: change.overdue_after_ms.unwrap_or(old.overdue_after_ms),
+        managed_by: change.managed_by.unwrap_or(old.managed_by),
     })
 }
 
@@ -125,17 +136,27 @@ fn selection(state: &ClusterState, vms: &BackupJobVms) -> Result<VmSelection, Ap
 }
 
 fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobView {
-    let BackupJobSettings { repository, vms, schedule, zone, keep, proof, paused, overdue_after_ms } =
-        status.job.settings.clone();
-    let (VmSelection::AllExcept(ids) | VmSelection::Only(ids)) = &vms;
-    let names = ids.iter().filter_map(|id| Some(state.vms.get(id)?.spec.name.clone())).collect();
     let vms_of = |tasks: &[&BackupTask]| -> Vec<String> {
         BTreeSet::from_iter(tasks.iter().filter_map(|task| Some(vm_name(state, task.vm?)))).into_iter().collect()
     };
-    let next_run =
-        || schedule.parse::<Schedule>().ok()?.next_due(now.max(status.job.last_due), &time_zone(&zone).ok()?);
     BackupJobView {
-        name: status.job.name.clone(),
+        last_success: status.last_success,
+        pending: status.pending,
+        failed: vms_of(&status.failed),
+        overdue: vms_of(&status.overdue),
+        ..settings_view(state, status.job.name.clone(), status.job.settings.clone(), now.max(status.job.last_due))
+    }
+}
+
+/// A job that has never run, and is next due `after` this time.
+fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings, after: UnixMs) -> BackupJobView {
+    let BackupJobSettings { repository, vms, schedule, zone, keep, proof, paused, overdue_after_ms, managed_by } =
+        settings;
+    let (VmSelection::AllExcept(ids) | VmSelection::Only(ids)) = &vms;
+    let names = ids.iter().filter_map(|id| Some(state.vms.get(id)?.spec.name.clone())).collect();
+    let next_run = || schedule.parse::<Schedule>().ok()?.next_due(after, &time_zone(&zone).ok()?);
+    BackupJobView {
+        name,
         repository: state.backups.repository_name(repository).into(),
         vms: BackupJobVms { all: matches!(vms, VmSelection::AllExcept(_)), names },
         next_run: next_run().filter(|_| !paused),
@@ -145,9 +166,10 @@ fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobV
         prove: proof.map(|it| ProveBackup { check: it.check, timeout_ms: Some(it.timeout_ms) }),
         paused,
         overdue_after_ms,
-        last_success: status.last_success,
-        pending: status.pending,
-        failed: vms_of(&status.failed),
-        overdue: vms_of(&status.overdue),
+        managed_by,
+        last_success: None,
+        pending: 0,
+        failed: Vec::new(),
+        overdue: Vec::new(),
     }
 }

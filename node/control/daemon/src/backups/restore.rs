@@ -221,7 +221,12 @@ fn check_free(state: &ClusterState, vm: &CreateVm, volumes: &[String], is_test: 
     check_name("name", &vm.name).map_err(|refusal| refusal_error(&refusal))?;
     let taken = |what: String, todo: &str| ApiError::new(ErrorCode::AlreadyExists, what).todo(todo);
     if state.vm_named(&vm.name).is_some() {
-        let todo = "delete it first (`pollux vm delete --volumes`), or restore a copy: --as NAME --new-identity";
+        // A user with limits would lose the backups with their VM.
+        let todo = if crate::visibility::everything() {
+            "delete it first (`pollux vm delete --volumes`), or restore a copy: --as NAME --new-identity"
+        } else {
+            "restore a copy: --as NAME --new-identity"
+        };
         return Err(taken(format!("VM {} exists already", vm.name), todo).vm(&vm.name));
     }
     if let Some(name) = volumes.iter().find(|name| state.volume_named(name).is_some()) {
@@ -231,6 +236,9 @@ fn check_free(state: &ClusterState, vm: &CreateVm, volumes: &[String], is_test: 
     let mut macs = vm.nics.iter().filter(|_| !is_test).filter_map(|nic| parse_mac(nic.mac.as_ref()?).ok());
     let clash = macs.find_map(|mac| Some((mac, &state.vms.find(VmTerm::Mac(mac)).next()?.spec.name)));
     let Some((mac, other)) = clash else { return Ok(()) };
+    if !crate::visibility::everything() {
+        return Err(taken(format!("a VM has the MAC address {mac}, which the backup has, too"), "add --new-identity"));
+    }
     let todo = format!("delete VM {other} first, or give the restored VM new addresses: --new-identity");
     Err(taken(format!("VM {other} has the MAC address {mac}, which the backup has, too"), &todo).vm(other))
 }

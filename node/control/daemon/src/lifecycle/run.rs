@@ -292,6 +292,7 @@ impl RunningDaemon {
         let (consensus, node) = (&daemon.consensus, daemon.identity.node());
         let proposal = |command| Proposal {
             user: None,
+            scope: None,
             trigger: None,
             id: daemon.minter.next_id(),
             by: node,
@@ -459,6 +460,7 @@ async fn open_daemon(
         backups: NodeBackups::new(config.backup_worker.clone(), cgroup),
         transfers: ImportExportJobs::default(),
         uploads: UploadedImageStore::new(dir.uploads()),
+        content_streams: Default::default(),
         port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),
         verifications: ReplicaVerifyJobs::default(),
         faults: ActiveFaultSlot::default(),

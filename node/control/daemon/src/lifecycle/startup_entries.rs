@@ -122,7 +122,8 @@ mod tests {
         let config = ConsensusConfig::new(FIRST, RaftStoreLocation::Memory(Arc::default()));
         let consensus = Consensus::start(config, endpoint).await.unwrap();
         let command = Command::Found { cluster: CLUSTER, name: "n1".to_owned(), address, key: [1; 32] };
-        let bootstrap = Proposal { user: None, trigger: None, id: minter.next_id(), by: FIRST, at: 1, command };
+        let bootstrap =
+            Proposal { user: None, scope: None, trigger: None, id: minter.next_id(), by: FIRST, at: 1, command };
         bootstrap_cluster(&consensus, &bootstrap).await.unwrap();
         (consensus, address)
     }
@@ -132,8 +133,15 @@ mod tests {
     async fn the_start_of_a_removed_node_neither_succeeds_nor_fails() {
         let minter = IdGenerator::random();
         let (consensus, address) = new_cluster(&minter).await;
-        let proposal =
-            |command| Proposal { user: None, trigger: None, id: minter.next_id(), by: FIRST, at: 1, command };
+        let proposal = |command| Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: minter.next_id(),
+            by: FIRST,
+            at: 1,
+            command,
+        };
         let begin = |node| begin_incarnation(&consensus, node, (address, HostCapabilities::default()), proposal);
         assert_eq!(begin(FIRST).await.unwrap(), Incarnation(1));
         assert!(matches!(begin(NodeId(2)).await, Err(DaemonRunError::Refused(_))), "a node that never existed");

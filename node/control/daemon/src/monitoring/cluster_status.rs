@@ -49,7 +49,8 @@ impl DaemonApiService {
         let reports =
             ClusterReports { state, applied: view.applied, consensus, quorum, health, seen, pools, compared, reported };
         let daemon = self.0.clone();
-        pollux_http::blocking(move || reports.evaluate(&daemon)).await
+        let state = reports.state.clone();
+        pollux_http::blocking(move || crate::visibility::restrict_status(&state, reports.evaluate(&daemon))).await
     }
 
     /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and

@@ -68,7 +68,7 @@ impl ResourceUsage for DaemonApiService {
             view.nodes.insert(node.name.clone(), latest.host);
             view.vms.extend(latest.vms.into_iter().filter_map(|(vm, usage)| {
                 let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|it| it.node == node.id))?;
-                Some((vm.spec.name.clone(), usage))
+                crate::visibility::vm(vm).then(|| (vm.spec.name.clone(), usage))
             }));
         }
         Ok(view)

@@ -40,8 +40,15 @@ pub(crate) async fn admit(
         address: request.address,
         key: key_hash(&key),
     };
-    let proposal =
-        Proposal { user: None, trigger: None, id: daemon.minter().next_id(), by: daemon.identity.node(), at, command };
+    let proposal = Proposal {
+        user: None,
+        scope: None,
+        trigger: None,
+        id: daemon.minter().next_id(),
+        by: daemon.identity.node(),
+        at,
+        command,
+    };
     let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
     let applied = applied.map_err(|error| propose_error_to_fault(&error))?;
     let index = applied.index;

@@ -56,7 +56,8 @@ pub(crate) async fn take(
 ) -> Result<SnapshotOutcome, ApiError> {
     let (volumes, here) =
         (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
-    let taken = volumes.run_detached(with_caller(Box::pin(async move { take_local(&here, request).await }))).await;
+    let taken =
+        volumes.run_detached(with_caller(Box::pin(async move { Box::pin(take_local(&here, request)).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
@@ -113,7 +114,7 @@ async fn resume(pause: Option<TimedGuestPauseGuard>, taken: &mut SnapshotOutcome
     Ok(())
 }
 
-async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldIdleVolume>, ApiError> {
+pub(crate) async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldIdleVolume>, ApiError> {
     let mut held = Vec::new();
     for id in ids {
         match volumes.hold(*id, VolumeHoldPurpose::Snapshot).await {
@@ -139,7 +140,7 @@ async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldIdleVol
     Ok(held)
 }
 
-async fn release(held: Vec<HeldIdleVolume>) {
+pub(crate) async fn release(held: Vec<HeldIdleVolume>) {
     for volume in held {
         if let Err(error) = volume.release(true).await {
             tracing::warn!(%error, "a volume of which a snapshot was taken could not be released");
@@ -221,18 +222,22 @@ async fn propose_snapshots(
     Ok(())
 }
 
-/// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down. Returns the state then.
-pub(super) async fn wait_cloned(daemon: &DaemonContext, volumes: &[VolumeId]) -> Arc<ClusterState> {
+/// [`wait_settled`], but only for the time that a clone with reflinks may take. Returns the state then.
+pub(crate) async fn wait_cloned(daemon: &DaemonContext, volumes: &[VolumeId]) -> Arc<ClusterState> {
+    // The caller checks the state.
+    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), wait_settled(daemon, volumes)).await;
+    daemon.applied()
+}
+
+/// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down.
+pub(crate) async fn wait_settled(daemon: &DaemonContext, volumes: &[VolumeId]) {
     let is_settled = |state: &ClusterState| {
         let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
         let mut unmade = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         unmade.all(|(_, replica)| replica.failed.is_some() || is_down(replica.pool))
     };
-    let mut applied = daemon.consensus.watch();
-    // The caller checks the state.
-    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), applied.wait_for(|view| is_settled(&view.state)))
-        .await;
-    daemon.applied()
+    // It fails only if the daemon is stopping.
+    let _ = daemon.consensus.watch().wait_for(|view| is_settled(&view.state)).await;
 }
 
 /// Confirms the clones that `state` has, and drops the others. Returns the position in the log.

@@ -11,10 +11,10 @@ mod low_space_warnings;
 mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
-mod pools;
+pub(crate) mod pools;
 mod problems;
 mod scrub_results;
-mod transfers;
+pub(crate) mod transfers;
 mod verify;
 pub(crate) mod views;
 
@@ -116,6 +116,7 @@ impl Storage for DaemonApiService {
         let (name, size) = (request.name.clone(), request.size_bytes);
         pools::check_size(&self.0, &pools, size).await?;
         self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;
+        self.set_managed_by(find_volume(&self.applied(), &request.name)?.id, &request.managed_by).await?;
         self.volume(&request.name).await
     }
 
@@ -338,8 +339,9 @@ pub(crate) fn find_pool_ids(state: &ClusterState, places: &[String]) -> Result<V
 }
 
 pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
-    let names = || state.volumes.values().map(|volume| volume.name.as_str());
-    let found = state.volume_named(name);
+    let is_visible = |volume: &&Volume| crate::visibility::volume(state, volume);
+    let names = || state.volumes.values().filter(is_visible).map(|volume| volume.name.as_str());
+    let found = state.volume_named(name).filter(is_visible);
     found
         .ok_or_else(|| not_found(ErrorCode::VolumeNotFound, "volume", name, names(), "pollux volume list").volume(name))
 }

@@ -31,7 +31,7 @@ const SAFE_FILE_BYTES: u64 = 1 << 40;
 /// Refuses a volume of `size` bytes in `pools` if the file system of one does not support files of that size. Otherwise
 /// the replica there could not be created, or could not follow when the volume grows. Nobody could then use the volume,
 /// because it does not shrink again.
-pub(super) async fn check_size(daemon: &DaemonContext, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
+pub(crate) async fn check_size(daemon: &DaemonContext, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
     if size <= SAFE_FILE_BYTES {
         return Ok(());
     }

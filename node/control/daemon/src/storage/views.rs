@@ -116,6 +116,9 @@ pub(crate) fn volume(
         trouble: live.and_then(|live| live.trouble.as_deref()).map(|why| state.resolve_ids(why)),
         compared: None,
         created: volume.created,
+        tags: state.tags_of(volume).iter().cloned().collect(),
+        managed_by: volume.annotations().managed_by.clone(),
+        image: volume.image.clone(),
     }
 }
 

@@ -122,7 +122,13 @@ impl DaemonApiService {
         self.propose_with_nvram(&nvram, |created| {
             let mut spec = spec;
             spec.disks.extend(created);
-            Command::CreateVm { spec, home, desired }
+            match spec.uuid {
+                None => Command::CreateVm { spec, home, desired },
+                // Only this command keeps the UUID of an imported VM.
+                Some(_) => {
+                    pollux_state::BackupCommand::RestoreVm { spec: spec.into(), home, desired, original: None }.into()
+                }
+            }
         })
         .await?;
         self.apply_vm_policy(&name, affinity, protection).await

@@ -37,7 +37,8 @@ impl DaemonApiService {
             let local = proposal(&self.0, self.0.minter().next_id(), command(&after, find_vm(&after, name)?)?);
             let outcome = after.apply(0, &Proposal { by: by.unwrap_or(local.by), ..local }).outcome;
             let result = outcome.into_result().map_err(|refusal| refusal_error(&refusal).vm(name));
-            result.map_err(|error| ApiError { message: before.resolve_ids(&error.message), ..error })
+            result
+                .map_err(|error| ApiError { message: crate::visibility::resolve_ids(&before, &error.message), ..error })
         };
 
         if let Some(mac) = &request.remove_nic {

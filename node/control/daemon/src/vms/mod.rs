@@ -1,5 +1,6 @@
 //! API handlers and checks for VMs.
 
+mod bulk_actions;
 pub(crate) mod clone_identity;
 pub(crate) mod console;
 pub(crate) mod cpu_baseline;
@@ -8,6 +9,7 @@ pub(crate) mod delete_vm;
 pub(crate) mod device_resolution;
 pub(crate) mod explain_placement;
 pub(crate) mod failover_views;
+mod host_spreading;
 pub(crate) mod hotplug;
 pub(crate) mod migration_preflight;
 pub(crate) mod reconfigure;

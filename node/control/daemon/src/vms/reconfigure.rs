@@ -7,6 +7,7 @@ use pollux_api::{
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
+    annotations::AnnotationChange,
     feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
     id::{Generation, Incarnation, MacAddr, VmId},
@@ -30,7 +31,7 @@ use crate::{
         migration_preflight,
         revisions_and_dry_runs::definition,
         scheduling,
-        spec_conversions::{change_from_api, nic_view},
+        spec_conversions::{change_from_api, nic_model_from_api, nic_view, tags_from_api},
     },
 };
 
@@ -49,6 +50,14 @@ impl Changes for DaemonApiService {
     async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
         let state = self.applied();
         Ok(definition(&state, find_vm(&state, name)?))
+    }
+
+    async fn vm_definitions(&self) -> Result<Vec<VmDefinition>, ApiError> {
+        let state = self.applied();
+        pollux_http::blocking(move || {
+            state.vms.values().filter(|vm| crate::visibility::vm(vm)).map(|vm| definition(&state, vm)).collect()
+        })
+        .await
     }
 
     async fn apply_vm(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
@@ -146,6 +155,10 @@ impl Changes for DaemonApiService {
         self.copy_ca_key_to(node).await
     }
 
+    async fn bulk_action(&self, request: pollux_api::BulkAction) -> Result<Vec<pollux_api::BulkResult>, ApiError> {
+        Box::pin(self.act_on_each(request)).await
+    }
+
     async fn restart_vm(&self, name: &str, request: RestartVm) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
@@ -165,10 +178,18 @@ impl Changes for DaemonApiService {
             commands.push(self.replica_count_command(&state, volume, wanted).await?);
         }
         commands.extend(request.serial.map(|serial| VolumeCommand::SetSerial { volume: volume.id, serial }.into()));
+        let change = AnnotationChange {
+            tags: request.tags.as_deref().map(tags_from_api),
+            managed_by: request.managed_by,
+            ..AnnotationChange::default()
+        };
+        if change != AnnotationChange::default() {
+            commands.push(VolumeCommand::AnnotateVolume { volume: volume.id, change }.into());
+        }
         if commands.is_empty() {
             return Err(ApiError::invalid("the request changes nothing")
                 .volume(name)
-                .todo("give `serial` or `replicas`"));
+                .todo("give `serial`, `replicas` or `tags`"));
         }
         crate::api_helpers::dry_run_commands(&self.0, &state, &commands)?;
         for command in commands {
@@ -291,7 +312,7 @@ impl DaemonApiService {
         Ok(VmSpecChange { disks, nics, machine, cpu, ports, placement, ..change_from_api(request) })
     }
 
-    /// Builds a NIC from a request. The address and MTU default to those of the current NIC at its position.
+    /// Builds a NIC from a request. The address, MTU and model default to those of the current NIC at its position.
     pub(crate) fn build_nic(&self, config: CreateNic, current: Option<&Nic>) -> Result<Nic, ApiError> {
         let mac = match config.mac {
             Some(mac) => parse_mac(&mac)?,
@@ -300,8 +321,17 @@ impl DaemonApiService {
         let trunk = config.trunk.as_deref().map(str::parse).transpose();
         let trunk = trunk.map_err(|error| ApiError::invalid(format!("invalid trunk: {error}")))?.unwrap_or_default();
         let mtu = config.mtu.or(current.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT);
-        let disconnected = current.is_some_and(|nic| nic.disconnected);
-        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected })
+        let model = config.model.map(nic_model_from_api).or(current.map(|nic| nic.model)).unwrap_or_default();
+        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected: false, model })
+    }
+
+    /// Records the site that manages a new volume, if any.
+    pub(crate) async fn set_managed_by(&self, volume: pollux_state::id::VolumeId, site: &str) -> Result<(), ApiError> {
+        if site.is_empty() {
+            return Ok(());
+        }
+        let change = AnnotationChange { managed_by: Some(site.to_owned()), ..AnnotationChange::default() };
+        self.propose(VolumeCommand::AnnotateVolume { volume, change }.into()).await.map(drop)
     }
 
     /// A locally administered address in QEMU's range; the cluster rejects duplicates.

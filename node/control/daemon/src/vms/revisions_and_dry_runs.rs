@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, ApplyVm, CreateNic, CreateVm, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan};
+use pollux_api::{
+    ApiError, ApplyVm, CreateNic, CreateVm, NicModel, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
+};
 use pollux_state::{ClusterState, Refusal, feature_level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
@@ -104,12 +106,15 @@ fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError
             .vm(name)
             .todo("remove `firmware_vars` from the definition"));
     }
-    for CreateNic { mtu, .. } in &mut new.nics {
+    for CreateNic { mtu, model, .. } in &mut new.nics {
         mtu.get_or_insert(NIC_MTU_DEFAULT);
+        model.take_if(|model| *model == NicModel::Virtio);
     }
-    let changes = old.changes_to(&new);
+    let mut changes = old.changes_to(&new);
+    // Or they would keep their current model.
+    changes.nics.iter_mut().flatten().for_each(|nic| nic.model = Some(nic.model.unwrap_or_default()));
     Ok(SetVm {
-        // `windows` implies UEFI and a screen, but `vm set` can leave a Windows VM without them. That must round-trip.
+        // `windows` implies a screen, but `vm set` can leave a Windows VM without one. That must round-trip.
         firmware: (changes.windows.is_some() || changes.firmware.is_some()).then(|| new.firmware()),
         screen: (changes.windows.is_some() || changes.screen.is_some()).then(|| new.has_screen()),
         secure_boot,

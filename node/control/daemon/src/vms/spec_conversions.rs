@@ -1,15 +1,26 @@
 //! Converts a VM's settings between the API and the cluster state. A setting that needs no lookup is handled only here.
 
+use std::collections::BTreeSet;
+
 use pollux_api::{CreateVm, Firmware, NicView, SetVm, SetVmAffinity};
 use pollux_state::{
     ClusterState,
+    annotations::{AnnotationChange, Annotations},
     id::{VmId, VolumeId},
-    vm::{AffinityRules, GuestWatchdogAction, Nic, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange},
+    vm::{
+        AffinityRules, GuestWatchdogAction, Nic, NicModel, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange,
+    },
     vm_limits::VmLimits,
 };
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
 pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {
+    let (protection, placement) = (protection_to_api(vm.protection), affinity_rules(state, &vm.placement));
+    CreateVm { protection, placement, ..settings_to_api(state, spec) }
+}
+
+/// A definition without protection and affinity rules.
+pub(crate) fn settings_to_api(state: &ClusterState, spec: &VmSpec) -> CreateVm {
     let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
     let mut isos: Vec<_> = spec.isos().collect();
     isos.sort_by_key(|(_, drive)| *drive);
@@ -24,7 +35,11 @@ pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> Creat
         volumes: spec.data_disks().map(|disk| volume_name(disk.volume)).collect(),
         screen: spec.screen,
         discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
-        firmware: if spec.firmware().is_some() { Firmware::Uefi } else { Firmware::Bios },
+        firmware: match (spec.firmware(), spec.windows) {
+            (Some(_), _) => Firmware::Uefi,
+            (None, true) => Firmware::SeaBios,
+            (None, false) => Firmware::Bios,
+        },
         firmware_vars: spec.firmware().map(volume_name),
         secure_boot: Some(spec.secure_boot),
         tpm: Some(spec.tpm().is_some()),
@@ -41,10 +56,14 @@ pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> Creat
         priority: priority_to_api(spec.priority),
         autostart: spec.autostart,
         start: true,
-        protection: protection_to_api(vm.protection),
+        protection: pollux_api::Protection::None,
         node: None,
-        placement: affinity_rules(state, &vm.placement),
+        placement: SetVmAffinity::default(),
         limits: limits_to_api(spec.limits()),
+        sata_disks: spec.sata_disks,
+        tags: spec.annotations().tags.iter().cloned().collect(),
+        notes: spec.annotations().notes.clone(),
+        managed_by: spec.annotations().managed_by.clone(),
     }
 }
 
@@ -72,6 +91,8 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
         rng: request.rng.unwrap_or_default(),
         vmgenid: request.vmgenid.unwrap_or_default(),
         limits: VmLimits::default().with_change(limits_from_api(request.limits)).boxed(),
+        sata_disks: request.sata_disks,
+        annotations: annotations_from_api(&request.tags, &request.notes, request.managed_by).boxed(),
         nics: Vec::new(),
         disks: Vec::new(),
         guest_agent: false,
@@ -83,6 +104,13 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
 pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
     // `initrd` and `append` only apply with a kernel.
     let cleared = request.kernel.clone().filter(String::is_empty);
+    let annotations = AnnotationChange {
+        tags: request.tags.as_deref().map(tags_from_api),
+        add_tags: tags_from_api(&request.add_tags),
+        remove_tags: tags_from_api(&request.remove_tags),
+        notes: request.notes.as_deref().map(notes_from_api),
+        managed_by: request.managed_by,
+    };
     VmSpecChange {
         name: request.name,
         autostart: request.autostart,
@@ -102,13 +130,40 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         vmgenid: request.vmgenid,
         limits: limits_from_api(request.limits).boxed(),
         protection: request.protection.map(protection_from_api),
+        sata_disks: request.sata_disks,
+        annotations: (annotations != AnnotationChange::default()).then(|| Box::new(annotations)),
         ..VmSpecChange::default()
     }
 }
 
 pub(crate) fn nic_view(nic: &Nic) -> NicView {
     let trunk = (!nic.trunk.is_empty()).then(|| nic.trunk.to_string());
-    NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk }
+    let model = match nic.model {
+        NicModel::Virtio => pollux_api::NicModel::Virtio,
+        NicModel::E1000e => pollux_api::NicModel::E1000e,
+    };
+    NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk, model }
+}
+
+pub(crate) fn nic_model_from_api(model: pollux_api::NicModel) -> NicModel {
+    match model {
+        pollux_api::NicModel::Virtio => NicModel::Virtio,
+        pollux_api::NicModel::E1000e => NicModel::E1000e,
+    }
+}
+
+pub(crate) fn annotations_from_api(tags: &[String], notes: &str, managed_by: String) -> Annotations {
+    Annotations { tags: tags_from_api(tags), notes: notes_from_api(notes), managed_by }
+}
+
+/// Tags have no letter case.
+pub(crate) fn tags_from_api(tags: &[String]) -> BTreeSet<String> {
+    tags.iter().map(|tag| tag.trim().to_lowercase()).collect()
+}
+
+/// Browsers and Windows end lines with a carriage return.
+fn notes_from_api(notes: &str) -> String {
+    notes.trim_end().replace("\r\n", "\n")
 }
 
 /// Affinity rules with names instead of ids.

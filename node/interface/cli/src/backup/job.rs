@@ -94,6 +94,7 @@ impl JobArgs {
             (names, _) => Some(BackupJobVms { all: false, names: names.to_vec() }),
         };
         let settings = SetBackupJob {
+            managed_by: None,
             repository: self.to,
             vms,
             schedule: self.at.or(self.every.map(|interval| format!("every {interval}"))),

@@ -129,9 +129,9 @@ fn is_running(node: &LabNodeStatus) -> bool {
 /// A new key for the lab's admin.
 async fn create_key(client: &ApiClient) -> Result<IssuedUserKeyView, CliError> {
     match client.replace_key(USER).await {
-        Err(error) if error.kind == ErrorKind::NotFound => {
-            Ok(client.add_user(&AddUser { name: USER.into(), role: UserRole::Admin }).await?)
-        }
+        Err(error) if error.kind == ErrorKind::NotFound => Ok(client
+            .add_user(&AddUser { name: USER.into(), role: UserRole::Admin, tags: Vec::new(), networks: Vec::new() })
+            .await?),
         replaced => Ok(replaced?),
     }
 }

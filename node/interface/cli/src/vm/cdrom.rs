@@ -34,7 +34,7 @@ A VM with a screen has two CD-ROM drives. It boots from an ISO while its first d
 pub(crate) struct InsertIsoArgs {
     /// Name of the VM.
     name: String,
-    /// ISO image on this node, or an ISO volume that no VM uses.
+    /// ISO file on this node, an ISO volume that no VM uses, or an ISO of `pollux image list`.
     #[arg(value_name = "FILE|VOLUME")]
     iso: String,
     /// Pool for a replica of the file's volume; up to three [default: those of the VM's first disk].
@@ -76,27 +76,36 @@ pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<
     let client = &context.client;
     let (vm, iso) = (suggest::find_vm(client, &name).await?, iso_source(&iso)?);
     let is_file = iso.starts_with('/');
-    let volumes = if is_file { client.volumes().await? } else { Vec::new() };
-    let is_taken = |name: &str| volumes.iter().any(|volume| volume.name == name);
-    let volume = if is_file { iso_volume_name(&iso, is_taken) } else { iso.clone() };
-    let (insert, insert_new) = if is_file { (None, Some(volume.clone())) } else { (Some(volume.clone()), None) };
+    let is_image = !is_file && client.volume(&iso).await.is_err() && client.image(&iso).await.is_ok();
+    let is_new = is_file || is_image;
+    let volumes = if is_new { client.volumes().await? } else { Vec::new() };
+    let is_taken = |name: &str| name == iso || volumes.iter().any(|volume| volume.name == name);
+    let volume = if is_new { iso_volume_name(&iso, is_taken) } else { iso.clone() };
+    let (insert, insert_new) = if is_new { (None, Some(volume.clone())) } else { (Some(volume.clone()), None) };
     let planned = PlanDevices { insert, insert_new, ..PlanDevices::default() };
     if dry_run {
         return preview_devices(context, &name, planned).await;
     }
-    if is_file {
+    if is_new {
         // Check before the slow copy.
         match client.plan_devices(&name, &planned).await {
             Ok(_) => {}
             Err(error) if is_unsupported(&error) => check_free_drive(&vm)?,
             Err(error) => return Err(error.into()),
         }
-        import(client, &name, &volume, iso, iso_pools(client, &vm, &volumes, &pools).await?).await?;
+        let pools = iso_pools(client, &vm, &volumes, &pools).await?;
+        if is_image {
+            client
+                .volume_from_image(&iso, &pollux_api::VolumeFromImage { name: volume.clone(), size_bytes: None, pools })
+                .await?;
+        } else {
+            import(client, &name, &volume, iso, pools).await?;
+        }
     }
     match client.insert_iso(&name, &InsertIso { volume: volume.clone() }).await {
         Ok(vm) => show(context.format, &vm, |_| format!("inserted ISO {volume} into VM {name}\n")),
         Err(error) => {
-            if is_file {
+            if is_new {
                 note(&format!("the image is in volume {volume}; to try again: `pollux vm insert {name} {volume}`"));
             }
             Err(suggest::for_volume(client, &volume, error).await)

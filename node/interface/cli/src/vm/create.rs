@@ -35,6 +35,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm create web --file vm.toml --node n2 --wait
   pollux vm create web --file vm.toml --protect lockstep  # outlives its host
 
+From an image of the cluster, in about a second:
+  pollux vm create web --from debian-13 --nic br0 --tag prod \\
+      --ssh-key ~/.ssh/id_ed25519.pub --ip 192.0.2.20/24,gw=192.0.2.1
+
 From an installer, on its screen:
   pollux vm create db --iso debian-13-netinst.iso --disk-size 64G --nic br0
   pollux vm screen db
@@ -96,6 +100,9 @@ pub(crate) struct CreateVmArgs {
     /// A volume, as the guest's next disk; repeatable. Replaces the volumes of the file.
     #[arg(long = "volume", value_name = "NAME")]
     volumes: Vec<String>,
+    /// Put this many of the first disks on SATA, or `all`, for a guest without virtio drivers [default: 0].
+    #[arg(long, value_name = "COUNT", value_parser = sata_disks)]
+    sata_disks: Option<u8>,
     /// Firmware that boots the first volume: bios or uefi [default: bios].
     #[arg(long, value_enum, value_name = "FIRMWARE")]
     firmware: Option<FirmwareKind>,
@@ -115,7 +122,7 @@ pub(crate) struct CreateVmArgs {
     #[arg(long)]
     windows: bool,
     /// A NIC on a bridge; repeatable. Replaces the NICs of the file. BRIDGE,vlan=20 puts it in a VLAN;
-    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs.
+    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs; BRIDGE,model=e1000e needs no virtio driver.
     #[arg(long = "nic", value_name = "BRIDGE[,mac=ADDRESS][,mtu=BYTES]", value_parser = nic)]
     nics: Vec<CreateNic>,
     /// MTU in bytes for NICs that do not set one in `--nic`; every node's bridges must support it [default: 1500].
@@ -153,6 +160,12 @@ pub(crate) struct CreateVmArgs {
     /// Disable hotplug of volumes and NICs.
     #[arg(long)]
     no_hotplug: bool,
+    /// A tag; repeatable, or separated by commas. Replaces the tags of the file.
+    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
+    tags: Vec<String>,
+    /// Notes on the VM.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    notes: Option<String>,
     /// Do not start it again automatically after its node's daemon has stopped.
     #[arg(long)]
     no_autostart: bool,
@@ -177,6 +190,8 @@ pub(super) enum FirmwareKind {
     Bios,
     /// UEFI.
     Uefi,
+    /// QEMU's BIOS even for Windows.
+    Seabios,
 }
 
 impl From<FirmwareKind> for Firmware {
@@ -184,8 +199,17 @@ impl From<FirmwareKind> for Firmware {
         match kind {
             FirmwareKind::Bios => Self::Bios,
             FirmwareKind::Uefi => Self::Uefi,
+            FirmwareKind::Seabios => Self::SeaBios,
         }
     }
+}
+
+/// Parses the number of SATA disks. The daemon limits it to the number of disks.
+pub(super) fn sata_disks(text: &str) -> Result<u8, CliError> {
+    if text.eq_ignore_ascii_case("all") {
+        return Ok(u8::MAX);
+    }
+    text.parse().map_err(|_| CliError::usage("give a number of disks, or `all`"))
 }
 
 /// The reaction to a guest that hangs.
@@ -239,7 +263,17 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     let disks = verb.first.plan(&name)?;
     let VmFromImageArgs { isos, disk_size, pools, .. } = &verb.first;
     let installer = IsoInstallPlan { isos: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
+    let medium = verb.first.clone();
     let mut request = request(verb, file.clone(), &here)?;
+    let mut clone = None;
+    if let Some(image) = &medium.from {
+        let (_, request) = clone.insert((image, medium.clone_request(&context.client, image, request.clone()).await?));
+        if dry_run {
+            return show(context.format, &context.client.plan_vm_from_image(image, request).await?, |plan| {
+                describe(&name, plan)
+            });
+        }
+    }
     if disks.is_some() {
         // The image replaces the volumes of the file.
         request.volumes.clear();
@@ -251,9 +285,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     }
     // A plan assumes the default pools, not those of an ISO volume, so it must not gate a local installation.
     if dry_run || (has_images && context.client.is_remote()) {
-        let pools = &installer.pools;
-        let pools =
-            if pools.is_empty() { Vec::new() } else { pool_selection::select_pools(&context.client, pools).await? };
+        let pools = pool_selection::select_named_pools(&context.client, &installer.pools).await?;
         let new_disk = has_images && request.volumes.is_empty();
         let planned = PlanVm { vm: request.clone(), new_disk, pools, installer: installs };
         match context.client.plan_vm(&planned).await {
@@ -265,7 +297,9 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
             Ok(_) | Err(_) => {}
         }
     }
-    let created = if let Some(disks) = disks {
+    let created = if let Some((image, request)) = clone {
+        context.client.vm_from_image(image, &request).await?
+    } else if let Some(disks) = disks {
         disks.execute(context, request.clone()).await?
     } else if installs {
         installer.execute(context, request.clone()).await?
@@ -334,14 +368,16 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         hotplug: flags.no_hotplug.then_some(false),
         max_vcpus: flags.maximums.max_vcpus,
         max_memory_mib: flags.maximums.max_memory,
-        rng: None,
-        vmgenid: None,
         limits: flags.limits.into(),
         watchdog: flags.watchdog.map(GuestWatchdogAction::from),
         priority: flags.priority.map(VmPlacementPriority::from),
         autostart: flags.no_autostart.then_some(false),
         protection: flags.protect.map(Protection::from),
         placement: Some(SetVmAffinity::from(flags.place)).filter(|rules| *rules != SetVmAffinity::default()),
+        sata_disks: flags.sata_disks,
+        tags: Some(flags.tags).filter(|tags| !tags.is_empty()),
+        notes: flags.notes,
+        ..SetVm::default()
     });
     if let (Some(mtu), []) = (flags.mtu, &vm.nics[..]) {
         let error = CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none"));
@@ -355,7 +391,7 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
 
 /// The firmware that was `given`, or UEFI for the setting that `needs` it.
 fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, CliError> {
-    let Some(needs) = needs else { return Ok(given.unwrap_or_default()) };
+    let Some(needs) = needs.filter(|_| given != Some(Firmware::SeaBios)) else { return Ok(given.unwrap_or_default()) };
     // A request cannot distinguish an explicit BIOS from the default, so the daemon cannot detect this conflict.
     if given == Some(Firmware::Bios) {
         return Err(CliError::usage(format!("{needs} needs UEFI firmware, but the VM uses a BIOS"))

@@ -31,6 +31,7 @@ pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError
 
 /// Reconstructs the definition for a daemon that does not serve it. Such a daemon has no newer settings than these.
 fn legacy_definition(vm: VmView) -> CreateVm {
+    let pending = vm.pending_changes().cloned().unwrap_or_default();
     let current = CreateVm {
         name: vm.name,
         memory_mib: Some(vm.memory_mib),
@@ -58,7 +59,7 @@ fn legacy_definition(vm: VmView) -> CreateVm {
         placement: vm.placement,
         ..CreateVm::from(VmSpecFile::default())
     };
-    current.with_changes(*vm.next.unwrap_or_default())
+    current.with_changes(pending)
 }
 
 #[cfg(test)]

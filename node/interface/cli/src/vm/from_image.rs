@@ -3,36 +3,42 @@
 //! The VM gets one volume from the image and one with the cloud-init data. The daemon does all the work, whether or not
 //! the CLI waits. If a step fails, it deletes what it created.
 
-use std::{fs, io::Write as _, path::PathBuf};
+use std::{
+    io::Write as _,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use pollux_api::{
-    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm,
-    NewVmImageSource, VmView, size::size,
+    ApiError, CloudInit, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImageKind, ImportExportJobView,
+    ImportVm, NewVmImageSource, VmFromImage, VmView, size::size,
 };
+use pollux_cloud_init::seed::CloudInitSeed;
 use pollux_http::client::ApiClient;
 
-use super::{
-    cloud_init_seed::{self, CloudInitSeed},
-    keys::{SshKeys, parse_keys},
-    login_check,
-};
+use super::{cloud_init_seed, login_check};
 use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::note,
     pool_selection,
     remote::upload_if_remote,
-    suggest, text_file_encoding,
+    suggest,
     volume::{absolute, follow, image_format},
 };
 
 /// Options for a VM from an image.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct VmFromImageArgs {
     /// Disk image on this node (raw, qcow2, VMDK, VHD, OVA), such as a distribution's cloud image. It becomes the first volume, with the VM's name.
-    #[arg(long, value_name = "FILE", group = "medium", conflicts_with_all = ["kernel", "volumes"])]
+    #[arg(long, value_name = "FILE", groups = ["medium", "system"], conflicts_with_all = ["kernel", "volumes"])]
     image: Option<PathBuf>,
+    /// An image of the cluster (`pollux image list`). The VM gets clones of its disks, and the settings of a template.
+    #[arg(long, value_name = "IMAGE", groups = ["medium", "system"])]
+    pub(super) from: Option<String>,
+    /// Addresses of the next NIC, for cloud-init: dhcp, or 192.0.2.20/24,gw=192.0.2.1,dns=192.0.2.53 [default: DHCP on the first].
+    #[arg(long = "ip", value_name = "ADDRESSES", requires = "from", conflicts_with = "no_cloud_init")]
+    addresses: Vec<String>,
     /// Installer ISO on this node, or a volume with one; repeat once for a driver ISO. The VM gets a screen and an
     /// empty volume named after it.
     #[arg(long = "iso", value_name = "FILE|VOLUME", group = "medium", conflicts_with = "kernel")]
@@ -47,16 +53,16 @@ pub(crate) struct VmFromImageArgs {
     #[arg(long = "pool", value_name = "NODE:POOL", requires = "medium")]
     pub(super) pools: Vec<String>,
     /// User data for cloud-init in the guest: a file that begins with `#cloud-config`, or a script.
-    #[arg(long, value_name = "FILE", requires = "image")]
+    #[arg(long, value_name = "FILE", requires = "system")]
     cloud_init: Option<PathBuf>,
     /// Public key for logging in as the image's default user; repeatable.
-    #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
+    #[arg(long = "ssh-key", value_name = "FILE", requires = "system")]
     ssh_keys: Vec<PathBuf>,
     /// Host name of the guest [default: the VM's name].
-    #[arg(long, value_name = "NAME", value_parser = cloud_init_seed::hostname, requires = "image")]
+    #[arg(long, value_name = "NAME", value_parser = cloud_init_seed::hostname, requires = "system")]
     hostname: Option<String>,
     /// Omit the cloud-init disk, for an image of an installed machine.
-    #[arg(long, requires = "image", conflicts_with_all = ["cloud_init", "ssh_keys", "hostname"])]
+    #[arg(long, requires = "system", conflicts_with_all = ["cloud_init", "ssh_keys", "hostname"])]
     no_cloud_init: bool,
 }
 
@@ -82,33 +88,41 @@ impl VmFromImageArgs {
     }
 
     /// The disk for cloud-init.
-    fn seed(&self, name: &str, image: &PathBuf) -> Result<Vec<u8>, CliError> {
-        let refused = |path: &PathBuf, why: CliError| why.context(path.display());
-        let read = |path: &PathBuf| {
-            fs::read(path).map_err(|error| refused(path, CliError::invalid(error).context("cannot be read")))
-        };
-        let user_data = match &self.cloud_init {
-            Some(path) => cloud_init_seed::user_data(&read(path)?).map_err(|why| refused(path, why))?,
-            None => String::new(),
-        };
-        let mut all = Vec::new();
-        for path in &self.ssh_keys {
-            let text = text_file_encoding::decode(&read(path)?).map_err(|why| refused(path, why))?;
-            let SshKeys { usable, skipped } = parse_keys(&text).map_err(|why| refused(path, why))?;
-            for (number, why) in skipped {
-                note(&format!("{}: line {number} is skipped: {why}", path.display()));
-            }
-            all.extend(usable);
+    fn seed(&self, name: &str, image: &Path) -> Result<Vec<u8>, CliError> {
+        let CloudInit { hostname, ssh_keys: keys, user_data, .. } = self.cloud_init(Some(image))?;
+        let (instance, hostname) = (format!("{name}-{}", super::now_ms()), hostname.unwrap_or_else(|| name.to_owned()));
+        CloudInitSeed { instance, hostname, keys, user_data, network: None }.disk().map_err(CliError::invalid)
+    }
+
+    /// The settings for cloud-init. Nobody could log in to a `cloud_image` unless they allow it.
+    fn cloud_init(&self, cloud_image: Option<&Path>) -> Result<CloudInit, CliError> {
+        let user_data =
+            self.cloud_init.as_deref().map(cloud_init_seed::read_user_data).transpose()?.unwrap_or_default();
+        let ssh_keys =
+            self.ssh_keys.iter().map(|path| cloud_init_seed::read_keys(path)).collect::<Result<Vec<_>, _>>()?.concat();
+        if let Some(image) = cloud_image {
+            let checked = login_check::check(!ssh_keys.is_empty(), &user_data);
+            checked
+                .map_err(|why| why.context(self.cloud_init.as_deref().unwrap_or(image).display()))?
+                .into_iter()
+                .for_each(note);
         }
-        let instructions = self.cloud_init.as_ref().unwrap_or(image);
-        if let Some(warning) =
-            login_check::check(!all.is_empty(), &user_data).map_err(|why| refused(instructions, why))?
-        {
-            note(warning);
-        }
-        let instance = format!("{name}-{}", super::now_ms());
-        let hostname = self.hostname.clone().unwrap_or_else(|| name.to_owned());
-        CloudInitSeed { instance, hostname, keys: all, user_data }.disk()
+        Ok(CloudInit { hostname: self.hostname.clone(), ssh_keys, user_data, addresses: self.addresses.clone() })
+    }
+
+    /// The request for a VM from an image of the cluster.
+    pub(super) async fn clone_request(
+        &self,
+        client: &ApiClient,
+        image: &str,
+        vm: CreateVm,
+    ) -> Result<VmFromImage, CliError> {
+        let image = client.image(image).await?;
+        let is_cloud_image = image.kind == ImageKind::Disk && !self.no_cloud_init;
+        let settings = self.cloud_init(is_cloud_image.then_some(Path::new(&image.name)))?;
+        let is_wanted = !self.no_cloud_init && (image.expects_cloud_init() || settings != CloudInit::default());
+        let pools = pool_selection::select_named_pools(client, &self.pools).await?;
+        Ok(VmFromImage { vm, disk_bytes: self.disk_size, pools, cloud_init: is_wanted.then_some(settings) })
     }
 }
 
@@ -121,6 +135,7 @@ impl VmFromImagePlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
     pub(crate) async fn execute(mut self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let (client, name) = (&context.client, vm.name.clone());
+        super::import::note_ignored_settings(&self.image.path, &vm).await;
         if !self.image.pools.is_empty() {
             self.image.pools = pool_selection::select_pools(client, &self.image.pools).await?;
         }

@@ -19,8 +19,7 @@ impl IsoInstallPlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
     pub(super) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;
-        let pools =
-            if self.pools.is_empty() { Vec::new() } else { pool_selection::select_pools(client, &self.pools).await? };
+        let pools = pool_selection::select_named_pools(client, &self.pools).await?;
         let mut discs = Vec::new();
         for iso in &self.isos {
             let iso = cdrom::iso_source(iso)?;

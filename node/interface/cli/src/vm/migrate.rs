@@ -41,8 +41,8 @@ A node copies two VMs at once; further migrations are queued in order.";
 /// Arguments of `vm migrate`.
 #[derive(Debug, Args)]
 pub(crate) struct MigrateArgs {
-    /// Name of the VM.
-    name: String,
+    #[command(flatten)]
+    vms: super::bulk::VmSelector,
     /// Target node.
     #[arg(long, value_name = "NODE", required_unless_present = "dry_run")]
     to: Option<String>,
@@ -71,7 +71,7 @@ pub(crate) struct MigrateArgs {
     #[arg(long, value_name = "POOL", conflicts_with_all = ["compute_only", "remote_storage"])]
     pool: Option<String>,
     /// Only show the blockers and the expected cost.
-    #[arg(long, conflicts_with = "detach")]
+    #[arg(long, conflicts_with_all = ["detach", "tags"])]
     dry_run: bool,
     /// Do not wait for the migration to finish.
     #[arg(long)]
@@ -94,12 +94,15 @@ pub(crate) async fn run(context: &CliContext, verb: MigrateArgs) -> Result<(), C
         return preflight(context, verb).await;
     }
     let storage = verb.storage();
-    let MigrateArgs { name, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
+    let MigrateArgs { vms, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
     let to = to.ok_or_else(|| CliError::usage("the target is missing: give --to NODE"))?;
-    crate::volume::redundancy_warnings::warn_of_migration(&context.client, &name, &to).await;
     let help = convergence_hint(bandwidth.is_some(), allow_throttle);
     let request =
         MigrateVm { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };
+    let Some(name) = vms.name.clone() else {
+        return vms.run(context, pollux_api::VmAction::Migrate(request), "migrating", async |vm| Ok(vm)).await;
+    };
+    crate::volume::redundancy_warnings::warn_of_migration(&context.client, &name, &to).await;
     let started = match context.client.migrate_vm(&name, &request).await {
         Ok(operation) => operation,
         Err(error) => return Err(super::suggest_name(context, &name, Some(&to), error).await),
@@ -127,7 +130,8 @@ fn convergence_hint(limited: bool, throttled: bool) -> String {
 /// Shows a migration's blockers and cost. Exits with the code that the migration itself would return.
 async fn preflight(context: &CliContext, verb: MigrateArgs) -> Result<(), CliError> {
     let storage = verb.storage();
-    let MigrateArgs { name, to, max_blackout, bandwidth, allow_throttle, warm, pool, .. } = verb;
+    let MigrateArgs { vms, to, max_blackout, bandwidth, allow_throttle, warm, pool, .. } = verb;
+    let name = vms.name.unwrap_or_default();
     let request =
         Preflight { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };
     let view = match context.client.preflight_vm(&name, &request).await {

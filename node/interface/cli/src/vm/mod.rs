@@ -2,8 +2,9 @@
 
 mod add_replicas;
 pub(crate) mod affinity;
+mod bulk;
 mod cdrom;
-mod cloud_init_seed;
+pub(crate) mod cloud_init_seed;
 mod console;
 mod console_log;
 mod create;
@@ -12,8 +13,9 @@ mod export;
 mod failover;
 mod from_image;
 mod grow;
+mod import;
 mod installer;
-mod keys;
+pub(crate) mod keys;
 mod limit_args;
 mod login_check;
 mod migrate;
@@ -25,7 +27,7 @@ mod release_from_lost_host;
 mod restore_disk_serials;
 mod screen;
 mod set;
-mod spec_file;
+pub(crate) mod spec_file;
 mod verify_lockstep;
 pub(super) mod view;
 pub(super) mod wait;
@@ -34,7 +36,7 @@ mod why;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use pollux_api::{ApiError, ErrorKind, StartVm, StopVm, VmRunStateView, VmView};
+use pollux_api::{ApiError, ErrorKind, StartVm, StopVm, VmAction, VmRunStateView, VmView};
 
 use super::{
     CliContext,
@@ -49,6 +51,9 @@ pub(crate) enum VmSubcommand {
     /// Create a VM from flags or a TOML file, and start it.
     #[command(after_help = create::EXAMPLES)]
     Create(Box<create::CreateVmArgs>),
+    /// Import a VM from VMware, VirtualBox, libvirt or Proxmox, with all of its disks.
+    #[command(after_help = import::EXAMPLES)]
+    Import(Box<import::ImportVmArgs>),
     /// Start a VM.
     Start(StartVmArgs),
     /// Stop a VM, and wait until it is off.
@@ -138,8 +143,8 @@ pub(crate) enum VmSubcommand {
 /// Arguments of `vm start`.
 #[derive(Debug, Args)]
 pub(crate) struct StartVmArgs {
-    /// Name of the VM.
-    name: String,
+    #[command(flatten)]
+    vms: bulk::VmSelector,
     /// Node that runs it from now on [default: the node that ran it last].
     #[arg(long)]
     node: Option<String>,
@@ -154,8 +159,8 @@ pub(crate) struct StartVmArgs {
 /// Arguments of `vm stop`.
 #[derive(Debug, Args)]
 pub(crate) struct StopVmArgs {
-    /// Name of the VM.
-    name: String,
+    #[command(flatten)]
+    vms: bulk::VmSelector,
     /// Cut its power: the guest cannot shut down, and unwritten data is lost.
     #[arg(long)]
     force: bool,
@@ -167,6 +172,7 @@ pub(crate) struct StopVmArgs {
 pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), CliError> {
     match verb {
         VmSubcommand::Create(create) => Box::pin(create::run(context, *create)).await,
+        VmSubcommand::Import(verb) => Box::pin(import::run(context, *verb)).await,
         VmSubcommand::Start(verb) => Box::pin(start(context, verb)).await,
         VmSubcommand::Stop(verb) => Box::pin(stop(context, verb)).await,
         VmSubcommand::Grow(verb) => Box::pin(grow::grow(context, verb)).await,
@@ -202,9 +208,13 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
 async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
     let request = StartVm { node: verb.node.clone() };
-    let accepted = match client.start_vm(&verb.name, &request).await {
+    let Some(name) = &verb.vms.name else {
+        let wait = async |vm| if verb.wait { wait::until_running(client, vm, verb.timeout).await } else { Ok(vm) };
+        return verb.vms.run(context, VmAction::Start(request), "started", wait).await;
+    };
+    let accepted = match client.start_vm(name, &request).await {
         Ok(vm) => vm,
-        Err(error) => return Err(suggest_name(context, &verb.name, verb.node.as_deref(), error).await),
+        Err(error) => return Err(suggest_name(context, name, verb.node.as_deref(), error).await),
     };
     if verb.wait {
         let vm = wait::until_running(client, accepted, verb.timeout).await?;
@@ -222,9 +232,12 @@ async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> 
 
 async fn stop(context: &CliContext, verb: StopVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let response = client.stop_vm(&verb.name, &StopVm { force: verb.force }).await;
-    let accepted = context.or_suggest_vm(&verb.name, response).await?;
-    let vm = wait::until_stopped(client, accepted, verb.force, verb.timeout).await?;
+    let (request, wait) =
+        (StopVm { force: verb.force }, async |vm| wait::until_stopped(client, vm, verb.force, verb.timeout).await);
+    let Some(name) = &verb.vms.name else {
+        return verb.vms.run(context, VmAction::Stop(request), "stopped", wait).await;
+    };
+    let vm = wait(context.or_suggest_vm(name, client.stop_vm(name, &request).await).await?).await?;
     show(context.format, &vm, |vm| format!("VM {} is stopped\n", vm.name))
 }
 

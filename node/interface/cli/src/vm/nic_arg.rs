@@ -2,14 +2,14 @@
 
 use std::str::FromStr;
 
-use pollux_api::CreateNic;
+use pollux_api::{CreateNic, NicModel};
 use pollux_state::vlan::{self, VlanTrunk};
 use pollux_wire::id::MacAddr;
 
 use crate::exit::CliError;
 
 /// The syntax, for error messages.
-const SYNTAX: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES]";
+const SYNTAX: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES][,model=virtio|e1000e]";
 
 /// Parses a NIC in that syntax.
 pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
@@ -28,6 +28,7 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
                 nic.mac = Some(mac.to_owned());
             }
             Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
+            Some(("model", name)) if nic.model.is_none() => nic.model = Some(model(name)?),
             Some(("vlan", number)) if nic.vlan.is_none() => {
                 nic.vlan = Some(vlan::parse(number).map_err(CliError::invalid)?);
             }
@@ -37,13 +38,21 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
                 let ranges: Vec<&str> = std::iter::once(first).chain(more).collect();
                 nic.trunk = Some(VlanTrunk::from_str(&ranges.join(",")).map_err(CliError::invalid)?.to_string());
             }
-            Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => {
+            Some((word @ ("mac" | "mtu" | "model" | "vlan" | "trunk"), _)) => {
                 return Err(CliError::usage(format!("{word} is given twice")));
             }
             _ => return Err(CliError::usage(format!("{part} is not an option of a NIC; give {SYNTAX}"))),
         }
     }
     Ok(nic)
+}
+
+fn model(text: &str) -> Result<NicModel, CliError> {
+    match text.to_ascii_lowercase().as_str() {
+        "virtio" => Ok(NicModel::Virtio),
+        "e1000e" => Ok(NicModel::E1000e),
+        _ => Err(CliError::usage(format!("model={text} is not supported; give virtio or e1000e"))),
+    }
 }
 
 /// Parses the MTU of a NIC, in bytes. The daemon checks its range.

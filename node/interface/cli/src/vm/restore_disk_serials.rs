@@ -17,7 +17,8 @@ fn assign_serials<'a>(file: &'a VmSpecFile, volumes: &'a [String]) -> impl Itera
 
 /// Creates the VM. If that fails, its volumes get their serial numbers back.
 pub(super) async fn create(client: &ApiClient, file: &VmSpecFile, request: &CreateVm) -> Result<VmView, ApiError> {
-    let request_for = |serial: &str| SetVolume { serial: Some(serial.into()), replicas: None };
+    let request_for =
+        |serial: &str| SetVolume { serial: Some(serial.into()), replicas: None, tags: None, managed_by: None };
     let mut changed = Vec::new();
     let created = async {
         for (name, serial) in assign_serials(file, &request.volumes) {

@@ -4,10 +4,11 @@ use std::{path::Path, time::Duration};
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, Firmware, GuestWatchdogAction, RestartVm, SetVm, VmPlacementPriority, VmView, size::memory_mib,
+    CreateNic, Firmware, GuestWatchdogAction, RestartVm, SetVm, VmAction, VmPlacementPriority, VmView, size::memory_mib,
 };
 
 use super::{
+    bulk::VmSelector,
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
     limit_args::VmLimitArgs,
     nic_arg::{mtu, nic},
@@ -28,8 +29,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --watchdog restart          # when its guest hangs
   pollux vm set web --priority high             # first when its host dies
   pollux vm set web --iops 2000 --net-bandwidth 1Gbit
+  pollux vm set web --add-tag prod --notes 'Ask the shop team first'
+  pollux vm set --tag prod --protect restart    # all VMs with the tag
 
-Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. Limits apply immediately. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux vm grow`, `pollux volume attach` and `pollux vm nic add` work while it runs.";
+Changes to a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. Limits, tags and notes apply immediately. --volume, --firmware, --secure-boot and --tpm need a stopped VM. `pollux vm grow`, `pollux volume attach` and `pollux vm nic add` work while it runs.";
 
 pub(crate) const RESTART_HELP: &str = "The guest is shut down via the ACPI power button, and boots again with the \
     pending changes of `pollux vm set`. Its memory and connections are lost.";
@@ -37,8 +40,8 @@ pub(crate) const RESTART_HELP: &str = "The guest is shut down via the ACPI power
 /// Arguments of `vm set`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct SetVmArgs {
-    /// Name of the VM.
-    name: String,
+    #[command(flatten)]
+    vms: VmSelector,
     #[command(flatten)]
     changes: VmSettingChangeArgs,
     #[command(flatten)]
@@ -86,6 +89,21 @@ struct VmSettingChangeArgs {
     /// Detach all volumes.
     #[arg(long, conflicts_with = "volumes")]
     no_volumes: bool,
+    /// Put this many of the first disks on SATA, or `all`; the others are virtio.
+    #[arg(long, value_name = "COUNT", value_parser = super::create::sata_disks)]
+    sata_disks: Option<u8>,
+    /// Protection against the loss of its host. `pollux vm protect` has more options, and waits for it.
+    #[arg(long, value_enum, value_name = "KIND")]
+    protect: Option<super::protect::ProtectionKind>,
+    /// Add a tag; repeatable, or separated by commas.
+    #[arg(long, value_name = "TAG", value_delimiter = ',')]
+    add_tag: Vec<String>,
+    /// Remove a tag; repeatable, or separated by commas.
+    #[arg(long, value_name = "TAG", value_delimiter = ',')]
+    remove_tag: Vec<String>,
+    /// Notes on the VM; '': none.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    notes: Option<String>,
     /// Firmware that boots its first volume.
     #[arg(long, value_enum, value_name = "KIND")]
     firmware: Option<FirmwareKind>,
@@ -134,8 +152,8 @@ struct VmSettingChangeArgs {
 /// Arguments of `vm restart`.
 #[derive(Debug, Args)]
 pub(crate) struct RestartVmArgs {
-    /// Name of the VM.
-    name: String,
+    #[command(flatten)]
+    vms: VmSelector,
     /// Cut its power: the guest cannot shut down, and unwritten data is lost.
     #[arg(long)]
     force: bool,
@@ -163,7 +181,11 @@ pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), Cli
     if request == SetVm::default() {
         return Err(CliError::usage("give at least one change, such as --memory 4G").todo("see `pollux vm set --help`"));
     }
-    change(context, &verb.name, &request, verb.options, |vm| match &vm.next {
+    let Some(name) = &verb.vms.name else {
+        verb.options.refuse_with("--tag")?;
+        return verb.vms.run(context, VmAction::Set(Box::new(request)), "changed", async |vm| Ok(vm)).await;
+    };
+    change(context, name, &request, verb.options, |vm| match vm.pending_changes() {
         Some(next) => format!(
             "VM {0} gets {1} at its next start; restart it now with `pollux vm restart {0}`\n",
             vm.name,
@@ -196,9 +218,12 @@ async fn change(
 
 pub(crate) async fn restart(context: &CliContext, verb: RestartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let response = client.restart_vm(&verb.name, &RestartVm { force: verb.force }).await;
-    let accepted = context.or_suggest_vm(&verb.name, response).await?;
-    let vm = wait::until_restarted(client, accepted, verb.force, verb.timeout).await?;
+    let (request, wait) =
+        (RestartVm { force: verb.force }, async |vm| wait::until_restarted(client, vm, verb.force, verb.timeout).await);
+    let Some(name) = &verb.vms.name else {
+        return verb.vms.run(context, VmAction::Restart(request), "restarted", wait).await;
+    };
+    let vm = wait(context.or_suggest_vm(name, client.restart_vm(name, &request).await).await?).await?;
     show(context.format, &vm, view::running_text)
 }
 
@@ -233,6 +258,11 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         max_memory_mib: changes.maximums.max_memory,
         rng: changes.rng,
         vmgenid: changes.vmgenid,
+        sata_disks: changes.sata_disks,
+        add_tags: changes.add_tag,
+        remove_tags: changes.remove_tag,
+        notes: changes.notes,
+        protection: changes.protect.map(Into::into),
         ..SetVm::default()
     })
 }

@@ -31,12 +31,17 @@ fn parse(text: &str, path: &Path, base: &Path) -> Result<VmSpecFile, CliError> {
         CliError::usage(format!("{} does not describe a VM: {error}", path.display()))
             .todo("`pollux vm create --help` shows an example")
     })?;
+    resolve_paths(&mut file, base).map(|()| file)
+}
+
+/// Makes the paths in a definition absolute. `base` is the directory of its file.
+pub(crate) fn resolve_paths(file: &mut VmSpecFile, base: &Path) -> Result<(), CliError> {
     for (what, value) in [("kernel", &mut file.kernel), ("initrd", &mut file.initrd)] {
         if let Some(relative) = value.as_mut().filter(|value| !value.is_empty()) {
             *relative = absolute(&base.join(&*relative), what)?;
         }
     }
-    Ok(file)
+    Ok(())
 }
 
 /// With `--cluster` a kernel is a file on the hosts, so a path relative to this machine's directory means nothing.
@@ -80,7 +85,7 @@ mod tests {
           |
         2 | memmory = 512
           | ^^^^^^^
-        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `place`, `limits`
+        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `sata-disks`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `tags`, `notes`, `place`, `limits`
         ");
 
         let failure = parse("memory = \"lots\"").unwrap_err();

@@ -17,7 +17,7 @@ const AGENT_WARN_MS: u64 = 30_000;
 
 /// All VMs, one per line.
 pub(crate) fn vm_table(vms: &[VmView], now: u64) -> String {
-    let rows = vms.iter().map(|vm| {
+    let cells = |vm: &VmView| {
         [
             vm.name.clone(),
             state(vm),
@@ -29,8 +29,18 @@ pub(crate) fn vm_table(vms: &[VmView], now: u64) -> String {
             time_in_state(vm, now).unwrap_or_default(),
             status_reason(vm),
         ]
-    });
-    table(["NAME", "STATE", "NODE", "PROTECTION", "CPUS", "MEMORY", "DISKS", "SINCE", "WHY"], &[4, 5, 6, 7], rows)
+    };
+    let (head, numeric) =
+        (["NAME", "STATE", "NODE", "PROTECTION", "CPUS", "MEMORY", "DISKS", "SINCE", "WHY"], [4, 5, 6, 7]);
+    if vms.iter().all(|vm| vm.tags.is_empty()) {
+        return table(head, &numeric, vms.iter().map(cells));
+    }
+    let head: [_; 10] = std::array::from_fn(|at| head.get(at).copied().unwrap_or("TAGS"));
+    let with_tags = |vm: &VmView| {
+        let mut cells = cells(vm).into_iter();
+        std::array::from_fn(|_| cells.next().unwrap_or_else(|| vm.tags.join(",")))
+    };
+    table(head, &numeric, vms.iter().map(with_tags))
 }
 
 /// The protection mode, and whether it is currently effective.
@@ -85,7 +95,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     rows.extend(vm.max_vcpus.map(|max| ("max vcpus", max.to_string())));
     rows.push(("machine", vm.machine.clone()));
     rows.extend(vm.uuid.iter().map(|uuid| ("uuid", uuid.clone())));
-    rows.extend(vm.next.iter().map(|next| ("next start", format!("with {}", pending_changes(next)))));
+    rows.extend(vm.pending_changes().map(|next| ("next start", format!("with {}", pending_changes(next)))));
     if let Some(disk) = vm.disks.first().filter(|disk| disk.boot) {
         let by = if vm.firmware.is_some() { "UEFI" } else { "the BIOS" };
         rows.push(("boots from", format!("volume {}, through {by}", disk.volume)));
@@ -93,7 +103,8 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
         rows.extend([("kernel", vm.kernel.clone()), ("initrd", vm.initrd.clone()), ("append", vm.append.clone())]);
     }
     rows.extend(vm.disks.iter().map(|disk| {
-        let name = format!("in the guest /dev/disk/by-id/virtio-{}", disk.serial);
+        let (bus, prefix) = if disk.sata { ("SATA, ", "ata-QEMU_HARDDISK_") } else { ("", "virtio-") };
+        let name = format!("{bus}in the guest /dev/disk/by-id/{prefix}{}", disk.serial);
         ("disk", format!("volume {}, {}, {name}", disk.volume, bytes(disk.size_bytes)))
     }));
     for iso in &vm.discs {
@@ -129,6 +140,9 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     }
     rows.extend(Some(describe_limits(&vm.limits)).filter(|text| !text.is_empty()).map(|text| ("limits", text)));
     rows.extend(priority_text(vm).map(|priority| ("priority", priority.to_owned())));
+    let annotations =
+        [("tags", vm.tags.join(", ")), ("managed by", vm.managed_by.clone()), ("notes", vm.notes.clone())];
+    rows.extend(annotations.into_iter().filter(|(_, text)| !text.is_empty()));
     rows.push(("autostart", yes_no(vm.autostart).to_owned()));
     rows.push(("created", format!("{} ({} ago)", format_time(vm.created), age(now, vm.created))));
     list(rows)
@@ -306,6 +320,7 @@ pub(crate) mod tests {
             size_bytes: 10 << 30,
             boot,
             serial: "volume-8".into(),
+            sata: false,
         };
         let vm = VmView { kernel: String::new(), disks: vec![disk("root", true), disk("data", false)], ..web() };
         let text = vm_details(&vm, NOW);

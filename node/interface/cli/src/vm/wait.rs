@@ -271,7 +271,7 @@ async fn poll_vm(
         CliError::new(CliExit::Interrupted, format!("no longer waiting for VM {name}; the request stands"))
             .todo(format!("`pollux vm show {name}` shows its state"))
     };
-    unless_interrupted(waiting, interrupted).await
+    Box::pin(unless_interrupted(waiting, interrupted)).await
 }
 
 #[cfg(test)]

@@ -11,6 +11,8 @@ use pollux_api::{
     ImportVolume, TransferKind, size::size,
 };
 use pollux_http::client::{ApiClient, ETagged};
+use pollux_provision::disk_upload::send_disks;
+use pollux_vm_source::OpenDisk;
 
 use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
@@ -188,6 +190,24 @@ pub(crate) async fn follow(client: &ApiClient, first: ImportExportJobView) -> Re
             .todo(format!("see `pollux volume show {volume}`")),
     };
     unless_interrupted(wait_for_job(client, first), interrupted).await
+}
+
+/// Sends the disks of an import, and follows it to its end. Ctrl-C cancels it while they are being sent.
+pub(crate) async fn send_and_follow(
+    client: &ApiClient,
+    job: ImportExportJobView,
+    disks: &[Option<OpenDisk>],
+) -> Result<(), CliError> {
+    let interrupted = || {
+        CliError::new(CliExit::Interrupted, "interrupted; unless all data had been sent, the import is cancelled")
+            .todo("see `pollux events`; a cancelled import leaves nothing behind")
+    };
+    let (id, what) = (job.id, format!("{} was not imported", job.path));
+    let sending = send_disks(client, id, disks, wait_for_job(client, job));
+    unless_interrupted(Box::pin(sending), interrupted).await.map_err(|error| {
+        let is_open = matches!(error.exit, CliExit::Unknown | CliExit::Interrupted);
+        if is_open { error } else { CliError { exit: CliExit::Failed, ..error }.context(what) }
+    })
 }
 
 impl VolumeJobProgressView for ImportExportJobView {

@@ -20,7 +20,7 @@ use pollux_api::{
 use pollux_http::client::ApiClient;
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
-pub(crate) use import_export::{absolute, follow, image_format};
+pub(crate) use import_export::{absolute, follow, image_format, send_and_follow};
 pub(crate) use view::serial;
 
 use super::{
@@ -78,17 +78,20 @@ pub(crate) enum VolumeSubcommand {
         /// New name.
         new: String,
     },
-    /// Set the number of replicas of a volume, or its serial number.
+    /// Set the number of replicas of a volume, its serial number or its tags.
     Set {
         /// Name of the volume.
         name: String,
         /// Serial number in the guest, as in /dev/disk/by-id/virtio-SERIAL: 1 to 20 letters, digits, `-`, `_` and `.`.
         /// No VM may be running with the volume.
-        #[arg(long, value_name = "SERIAL", required_unless_present = "replicas")]
+        #[arg(long, value_name = "SERIAL", required_unless_present_any = ["replicas", "tags"])]
         serial: Option<String>,
         /// Number of replicas, 1 to 3. The cluster chooses pools for new ones; `volume replica remove` deletes one.
         #[arg(long, value_name = "N")]
         replicas: Option<u32>,
+        /// Replace its tags; `--tags ""` removes them. An attached volume also has the tags of its VM.
+        #[arg(long, value_name = "TAG,...", value_delimiter = ',')]
+        tags: Option<Vec<String>>,
     },
     /// Enlarge a volume. Its VM may be running.
     #[command(after_help = GROW_HELP)]
@@ -225,8 +228,18 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
             let volume = suggest::or_similar_volume(client, &name, renamed).await?;
             print(&volume, format!("volume {name} is renamed to {}\n", volume.name))
         }
-        VolumeSubcommand::Set { name, serial, replicas } => {
-            let set = client.set_volume(&name, &SetVolume { serial, replicas }).await;
+        VolumeSubcommand::Set { name, serial, replicas, tags } => {
+            let set = client
+                .set_volume(
+                    &name,
+                    &SetVolume {
+                        serial,
+                        replicas,
+                        tags: tags.map(|all| all.into_iter().filter(|tag| !tag.is_empty()).collect()),
+                        managed_by: None,
+                    },
+                )
+                .await;
             let volume = suggest::or_similar_volume(client, &name, set).await?;
             let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
             print(
@@ -281,7 +294,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         VolumeSubcommand::Replica(ReplicaSubcommand::Remove(ReplicaArgs { name, pool })) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Remove(&pool)).await;
             let paired = LockstepVmsBeforeCommand::capture(context).await;
-            replace_lockstep_secondary::before_replica_removal(client, &name, &pool).await?;
+            Box::pin(replace_lockstep_secondary::before_replica_removal(client, &name, &pool)).await?;
             let removed = client.remove_replica(&name, &pool).await;
             paired.warn_of_losses(context).await;
             let volume = or_similar_volume_or_pool(client, &name, &pool, removed).await?;
@@ -299,7 +312,7 @@ async fn create(context: &CliContext, verb: CreateVolumeArgs) -> Result<(), CliE
         return Err(CliError::usage(why));
     }
     let pools = pool_selection::select_pools(client, &verb.pools).await?;
-    let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools };
+    let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools, managed_by: String::new() };
     let mut volume = match client.create_volume(&request).await {
         Ok(volume) => volume,
         Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),

@@ -23,6 +23,12 @@ impl AuditRecord {
         let request = format!("{} {}", request.method(), request.uri().path()).chars().take(PATH_MAX).collect();
         Self { user: user.to_owned(), from, request, status: None }
     }
+
+    /// Logs the result of a sign-in at the OpenID provider.
+    pub(super) fn sign_in(from: IpAddr, user: Result<&str, &pollux_api::ApiError>) {
+        let (user, failure) = (user.unwrap_or_default(), user.err().map(|error| error.message.as_str()));
+        tracing::info!(target: "pollux::audit", user, %from, failure, "single sign-on");
+    }
 }
 
 impl Drop for AuditRecord {

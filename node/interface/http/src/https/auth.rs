@@ -10,14 +10,16 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
-use pollux_auth::{ApiKeySecret, ApiKeyWithCaPin};
+use pollux_api::{ApiError, ErrorCode, SSO_CALLBACK_PATH, SSO_START_PATH, UserRole, UserView};
+use pollux_auth::ApiKeyWithCaPin;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     audit::AuditRecord,
+    cookies::{SESSION_COOKIE, new_secret},
     limits::{AuthFailures, UserRequestRateLimiter},
     sessions::{BrowserSessions, SESSION_TTL, SecretHash},
+    single_sign_on,
 };
 use crate::{
     ApiBackend,
@@ -28,9 +30,6 @@ use crate::{
 
 /// The route at which a browser exchanges a key for a session cookie, and signs out.
 const SESSION: &str = "/v1/session";
-/// Browsers let only this host set a cookie with such a name, and send it over TLS only.
-const COOKIE: &str = "__Host-pollux";
-const COOKIE_ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
 /// Response delay for an address with many failed attempts.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// How long a node without a leader trusts its user list, in milliseconds.
@@ -63,9 +62,20 @@ pub struct WebUi {
     /// True if the route is one of its pages.
     pub is_page: fn(&Method, &str) -> bool,
     /// The page for a client that has not signed in.
-    pub sign_in: fn(&HeaderMap) -> Response,
+    pub sign_in: fn(SignInPage) -> Response,
     /// The file at a path, if it is served without authentication.
     pub public_file: fn(&str) -> Option<Response>,
+}
+
+/// What the sign-in page shows.
+#[derive(Debug, Clone, Default)]
+pub struct SignInPage {
+    /// True if a link on another site led here. Browsers then omit the cookie, so the page retries once.
+    pub by_link: bool,
+    /// True if it offers single sign-on.
+    pub has_provider: bool,
+    /// The reason why single sign-on has failed.
+    pub failure: Option<ApiError>,
 }
 
 struct HttpsAuthenticator {
@@ -111,7 +121,9 @@ impl HttpsAuthenticator {
     fn user(&self, credential: RequestCredential) -> Option<UserView> {
         match credential {
             RequestCredential::Key(key) => self.backend.user_by_key(&key),
-            RequestCredential::Cookie(cookie) => self.backend.user_by_key(&self.sessions.key_of(&cookie)?),
+            RequestCredential::Cookie(cookie) => self
+                .backend
+                .user_by_key(&self.backend.key_of_session(&cookie).or_else(|| self.sessions.key_of(&cookie))?),
         }
     }
 
@@ -129,6 +141,13 @@ impl HttpsAuthenticator {
         if request.method() == Method::GET && request.uri().path() == crate::remote_cluster::REVOKED {
             return ([(header::CONNECTION, "close")], json(StatusCode::OK, &self.backend.revocations()))
                 .into_response();
+        }
+        if request.method() == Method::GET && [SSO_START_PATH, SSO_CALLBACK_PATH].contains(&request.uri().path()) {
+            // Nobody has signed in yet, and each request costs one to the provider.
+            if !self.failures.allow(from, Instant::now()) {
+                sleep(FAILURE_DELAY).await;
+            }
+            return single_sign_on::serve(&*self.backend, self.web_ui, from, request).await;
         }
         let is_page = is_for_page(self.web_ui, &request);
         let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
@@ -150,17 +169,24 @@ impl HttpsAuthenticator {
         // The user's removal may just have been applied.
         let Some(user) = self.user(credential) else { return self.reject_unauthenticated(from, request).await };
         let has_effects = is_write || request.headers().contains_key(header::UPGRADE);
-        let what = format!("call {} {}", request.method(), route.unwrap_or_default());
+        let what = format!("call {} {}", request.method(), route.as_deref().unwrap_or_default());
         // A link may lead here from anywhere: the other site cannot read the page, or put it into a frame.
         let is_link = is_page && request.headers().get("sec-fetch-dest").is_some_and(|into| into == "document");
         let origin = if is_link { Ok(()) } else { check_origin(request.headers(), credential, has_effects) };
+        let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
+        let is_open = route.is_none_or(|route| crate::is_open_to_limited_users(method, &route));
         let allowed = origin.and_then(|()| caller::check_role(&user, min_role, &what));
+        let allowed = allowed.and_then(|()| if is_open { Ok(()) } else { caller::check_unlimited(&user, &what) });
         let mut record = (has_effects || allowed.is_err()).then(|| AuditRecord::new(&user.name, from, &request));
         let response = match allowed {
             Ok(()) => {
+                let (tags, vm) =
+                    (user.tags.clone(), vm_in_path(request.uri().path()).and_then(|name| self.backend.vm_id(&name)));
                 let is_revoked = move || {
-                    self.check_leader_contact(min_role).is_err()
-                        || self.user(credential).is_none_or(|user| user.role < min_role)
+                    let keeps_access = |user: UserView| {
+                        user.role >= min_role && vm.map_or(user.tags == tags, |vm| self.backend.may_see_vm(&user, vm))
+                    };
+                    self.check_leader_contact(min_role).is_err() || !self.user(credential).is_some_and(keeps_access)
                 };
                 request.extensions_mut().insert(UserRevocationCheck(Some(Arc::new(is_revoked))));
                 request.extensions_mut().insert(credential);
@@ -190,12 +216,21 @@ impl HttpsAuthenticator {
             sleep(FAILURE_DELAY).await;
         }
         if is_for_page(self.web_ui, &request) {
-            return (self.web_ui.sign_in)(request.headers());
+            return {
+                let by_link = request.headers().get("sec-fetch-site").is_some_and(|site| site == "cross-site");
+                (self.web_ui.sign_in)(SignInPage { by_link, has_provider: self.backend.has_provider(), failure: None })
+            };
         }
         let error = ApiError::new(ErrorCode::Unauthenticated, message);
         ErrorResponse(error.todo("an admin creates a key with `pollux user add NAME` or `pollux user key NAME`"))
             .into_response()
     }
+}
+
+/// The VM whose console or screen a request opens.
+fn vm_in_path(path: &str) -> Option<String> {
+    let name = path.strip_prefix("/v1/vms/")?.split_once('/')?.0;
+    Some(percent_encoding::percent_decode_str(name).decode_utf8_lossy().into_owned())
 }
 
 fn is_for_page(web_ui: WebUi, request: &Request) -> bool {
@@ -209,10 +244,7 @@ fn extract_credential(headers: &HeaderMap) -> Option<RequestCredential> {
         let key = key.parse::<ApiKeyWithCaPin>().ok().filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
         return Some(RequestCredential::Key(key.secret.hash()));
     }
-    let mut cookies =
-        headers.get_all(header::COOKIE).iter().flat_map(|record| record.as_bytes().split(|byte| *byte == b';'));
-    let ours = cookies.find_map(|pair| str::from_utf8(pair).ok()?.trim().strip_prefix(COOKIE)?.strip_prefix('='))?;
-    Some(RequestCredential::Cookie(ours.parse::<ApiKeySecret>().ok()?.hash()))
+    Some(RequestCredential::Cookie(SESSION_COOKIE.read(headers)?.hash()))
 }
 
 /// Rejects cross-origin requests: browsers also send the cookie from other ports of this host, and from sibling
@@ -238,9 +270,12 @@ async fn sign_in(
         let message = "a session starts with a key, and cannot renew itself";
         return Err(ApiError::new(ErrorCode::Unauthenticated, message).into());
     };
-    let secret =
-        ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
-    auth.sessions.begin(&secret, key);
+    let secret = new_secret()?;
+    // The web UI is most needed when the cluster is in trouble.
+    if let Err(error) = auth.backend.begin_session(secret.hash(), key, SESSION_TTL).await {
+        tracing::debug!(%error, "only this node accepts the session");
+        auth.sessions.begin(&secret, key);
+    }
     with_cookie(&secret.to_string(), SESSION_TTL, json(StatusCode::CREATED, &caller::current()))
 }
 
@@ -250,11 +285,13 @@ async fn sign_out(
 ) -> HandlerResult {
     if let RequestCredential::Cookie(cookie) = credential {
         auth.sessions.end(&cookie);
+        if let Err(error) = auth.backend.end_session(cookie).await {
+            tracing::warn!(%error, "the browser drops its cookie, but the cluster could not end the session");
+        }
     }
     with_cookie("", Duration::ZERO, json(StatusCode::OK, &caller::current()))
 }
 
 fn with_cookie(value: &str, time: Duration, response: HandlerResult) -> HandlerResult {
-    let cookie = format!("{COOKIE}={value}; Max-Age={}; {COOKIE_ATTRIBUTES}", time.as_secs());
-    Ok(([(header::SET_COOKIE, cookie)], response?).into_response())
+    Ok(([SESSION_COOKIE.set(value, time)], response?).into_response())
 }

@@ -1,4 +1,4 @@
-//! Browser sessions. Each is valid only as long as its key, and all end when the daemon exits.
+//! Browser sessions that began without a quorum, or during an upgrade. Only this node accepts them. Each is valid only as long as its key, and all end when the daemon exits.
 
 use std::time::Duration;
 

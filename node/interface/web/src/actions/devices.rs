@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{DiskView, IsoView, NicView, VmView, VolumeHealth};
+use pollux_api::{DiskView, ImageKind, IsoView, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
 use crate::{
@@ -22,7 +22,7 @@ pub(super) fn bridges(overview: &ClusterOverview) -> BTreeSet<&String> {
 /// Volumes that could be inserted: the cluster does not track which came from an ISO.
 pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
     let usable = overview.volumes.iter().filter(|it| matches!(it.health, VolumeHealth::Ready | VolumeHealth::Degraded));
-    usable.filter(|it| it.vm.is_none() && !it.incomplete).map(|it| &it.name).collect()
+    usable.filter(|it| it.vm.is_none() && it.image.is_none() && !it.incomplete).map(|it| &it.name).collect()
 }
 
 pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiAction {
@@ -30,6 +30,22 @@ pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiActio
     WebUiAction::new("Grow", format!("Grow {volume}"), request, command)
         .about("A volume never shrinks. The guest has to grow its partitions itself.")
         .field("New size in GiB", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(*size_bytes) })
+}
+
+/// The new volume gets its replicas where the first disk has them. `None`: there is no such disk.
+pub(crate) fn add_disk(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAction> {
+    let (name, first) = (&vm.name, &vm.disks.first()?.volume);
+    let first = overview.volumes.iter().find(|volume| volume.name == *first)?;
+    let pools: Vec<_> = first.replicas.iter().filter(|it| it.in_sync).map(|it| it.place.as_str()).take(3).collect();
+    let is_free = |new: &String| overview.volumes.iter().all(|volume| volume.name != *new);
+    let proposed = (2..).map(|number| format!("{name:.30}-disk{number}")).find(is_free)?;
+    let command = format!("volume create{}", pools.iter().map(|pool| format!(" --pool {pool}")).collect::<String>());
+    let action = WebUiAction::new("Add disk", format!("Add a disk to {name}"), "POST /v1/volumes".into(), command)
+        .about(format!("The new volume is then attached, as by `pollux volume attach VOLUME --vm {name}`."))
+        .body(json!({ "pools": pools, "vm": name }))
+        .field("Name of the volume", "name", " ", FormInputKind::Name(proposed))
+        .field("Size in GiB", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(32 << 30) });
+    Some(action.flow("addDisk"))
 }
 
 /// `None`: its drives are full.
@@ -41,6 +57,10 @@ pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAct
         .flow("insert");
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " ", FormInputKind::names(Some("—"), free));
+    }
+    let stored: Vec<_> = overview.images.iter().filter(|it| it.kind == ImageKind::Iso).map(|it| &it.name).collect();
+    if !stored.is_empty() {
+        action = action.field("Or a stored image", "image", " ", FormInputKind::names(Some("—"), stored));
     }
     (vm.discs.len() < DRIVES).then_some(action)
 }

@@ -1,6 +1,6 @@
 //! Creates a VM from an installer or a disk image. `assets/images.js` uploads the files.
 
-use pollux_api::{INSTALL_MEMORY_MIB_DEFAULT, Protection, WINDOWS_MEMORY_MIB_DEFAULT};
+use pollux_api::{INSTALL_MEMORY_MIB_DEFAULT, ImageView, Protection, WINDOWS_MEMORY_MIB_DEFAULT};
 use serde_json::json;
 
 use super::{
@@ -12,9 +12,11 @@ use crate::{
     cluster_view_model::ClusterOverview,
 };
 
-const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \
-                     `pollux vm create --image` with `--ssh-key`.";
+const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: add it \
+                     with `pollux image add`, and it gets your SSH key.";
 const DISK: &str = "Default: 32 GiB (Windows: 64 GiB), or the size of the image.";
+const CLOUD_INIT: &str = "For cloud-init in a cloud image, which has no password.";
+const ADDRESS: &str = "Such as `192.0.2.20/24,gw=192.0.2.1`. Empty: DHCP.";
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
 pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
@@ -29,14 +31,59 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInputKind::names(Some("—"), free));
     }
-    let networks = bridges(overview).into_iter().map(|bridge| (bridge.clone(), bridge.clone()));
-    let networks = networks.chain([(String::new(), "none".into())]).collect();
     let memory = FormInputKind::Size { unit: 1 << 20, value: Some(INSTALL_MEMORY_MIB_DEFAULT) };
-    action
-        .field("System", "", "", systems())
+    let action = action
+        .field("System", "", "", systems("Linux or other, with BIOS"))
         .field_with_hint("Driver ISO, if needed", DRIVERS, "", " --iso ", FormInputKind::File(".iso"))
         .field("vCPUs", "vm.vcpus", " --vcpus ", FormInputKind::Count(Some(2)))
-        .field("Memory in GiB", "vm.memory_mib", " --memory ", memory)
+        .field("Memory in GiB", "vm.memory_mib", " --memory ", memory);
+    with_placement(overview, action, "none")
+}
+
+/// `None`: there are no images.
+pub(crate) fn from_image(overview: &ClusterOverview) -> Option<WebUiAction> {
+    let preset = |image: &ImageView| {
+        let body = json!({ "image": image.name, "expects_cloud_init": image.expects_cloud_init() });
+        FormPreset::new(&image.name, format!(" --from {}", image.name), body)
+    };
+    let action =
+        WebUiAction::new("New VM from image", "New VM from an image".into(), "POST /v1/vms".into(), "vm create".into())
+            .submit("Create and start")
+            .flow("fromImage")
+            .field("Name", "vm.name", " ", FormInputKind::Name(String::new()))
+            .field("Image", "", "", FormInputKind::Preset(overview.images.iter().map(preset).collect()))
+            .field("System", "", "", systems("As the template, or else BIOS"))
+            .field("vCPUs", "vm.vcpus", " --vcpus ", FormInputKind::Count(None))
+            .field("Memory in GiB", "vm.memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: None })
+            .field_with_hint(
+                "SSH public key",
+                CLOUD_INIT,
+                "cloud_init.ssh_keys.0",
+                " --ssh-key ",
+                FormInputKind::Text { required: false },
+            )
+            .field_with_hint(
+                "Static address",
+                ADDRESS,
+                "cloud_init.addresses.0",
+                " --ip ",
+                FormInputKind::Text { required: false },
+            )
+            .field(
+                "User data for cloud-init",
+                "cloud_init.user_data",
+                " --user-data /dev/stdin <<< ",
+                FormInputKind::Lines(String::new()),
+            );
+    (!overview.images.is_empty()).then(|| with_placement(overview, action, "as the template, or else none"))
+}
+
+fn with_placement(overview: &ClusterOverview, action: WebUiAction, no_network: &str) -> WebUiAction {
+    let networks = bridges(overview).into_iter().map(|bridge| (bridge.clone(), bridge.clone()));
+    let networks = networks.chain([(String::new(), no_network.into())]).collect();
+    let hosts = FormInputKind::names(Some("automatic"), overview.schedulable_hosts().map(|node| &node.name));
+    let pools: Vec<_> = overview.pools.iter().map(|pool| &pool.place).collect();
+    action
         .field_with_hint(
             "Disk in GiB",
             DISK,
@@ -44,25 +91,46 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
             " --disk-size ",
             FormInputKind::Size { unit: 1, value: None },
         )
-        .field("If its host dies", "", "", protections())
+        .field("If its host dies", "", "", protections(overview))
         .field("Network", "vm.nics.0.bridge", " --nic ", FormInputKind::Choice(networks))
         .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInputKind::Count(None))
+        .field("Host", "vm.node", " --node ", hosts)
+        .field("Pool", "pool", " --pool ", FormInputKind::names(Some("automatic"), pools.iter().copied()))
+        .field(
+            "Pool of the second replica",
+            "second_pool",
+            " --pool ",
+            FormInputKind::names(Some("automatic, or none"), pools),
+        )
+        .field("Tags", "vm.tags", " --tag ", FormInputKind::Words(String::new()))
 }
 
-fn systems() -> FormInputKind {
+fn systems(default: &str) -> FormInputKind {
     let label = "Windows 11 or Server 2025: with a TPM and Secure Boot";
     let windows = FormPreset::new(label, " --windows", json!({ "vm": { "windows": true } }));
     FormInputKind::Preset(vec![
-        FormPreset::new("Linux or other, with BIOS", "", json!({})),
+        FormPreset::new(default, "", json!({})),
         FormPreset::new("Linux or other, with UEFI", " --firmware uefi", json!({ "vm": { "firmware": "uefi" } })),
         windows.with_defaults(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
+        FormPreset::new(
+            "Windows 10, or Server 2016 to 2022",
+            " --windows --tpm no --secure-boot no",
+            json!({ "vm": { "windows": true, "tpm": false, "secure_boot": false } }),
+        )
+        .with_defaults(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
     ])
 }
 
-fn protections() -> FormInputKind {
+/// Restart is the default once there are three nodes, and two of them have pools.
+fn protections(overview: &ClusterOverview) -> FormInputKind {
     let preset = |(kind, label, name): &(Protection, &'static str, &str)| {
         let args = if *kind == Protection::None { String::new() } else { format!(" --protect {name}") };
         FormPreset::new(label, args, json!({ "vm": { "protection": kind } }))
     };
-    FormInputKind::Preset(PROTECTIONS.iter().rev().map(preset).collect())
+    let [lockstep, restart, none] = &PROTECTIONS;
+    let can_restart =
+        overview.cluster.nodes.len() >= 3 && overview.pools.iter().any(|pool| pool.node != overview.pools[0].node);
+    FormInputKind::Preset(
+        if can_restart { [restart, lockstep, none] } else { [none, restart, lockstep] }.map(preset).into(),
+    )
 }

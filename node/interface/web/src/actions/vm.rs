@@ -8,7 +8,7 @@ use crate::{
     cluster_view_model::ClusterOverview,
 };
 
-const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
+pub(super) const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
 const THROTTLE: &str = "Throttle the guest if it writes memory too fast";
 /// The kinds of protection, the strongest first, with their labels and their names in commands.
 pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
@@ -51,6 +51,7 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
         Some(protect(vm)),
         can_fail_over.then(|| fail_over(vm)),
         Some(change(vm)),
+        super::backups::back_up(overview, vm),
         (!is_wanted && is_off).then(|| delete(vm)),
     ];
     actions.into_iter().flatten().collect()
@@ -87,7 +88,7 @@ fn fail_over(vm: &VmView) -> WebUiAction {
 }
 
 fn change(vm: &VmView) -> WebUiAction {
-    let next = vm.next.as_deref().cloned().unwrap_or_default();
+    let next = vm.pending_changes().cloned().unwrap_or_default();
     let (vcpus, memory) = (next.vcpus.unwrap_or(vm.vcpus), next.memory_mib.unwrap_or(vm.memory_mib));
     let action = verb(vm, "Change", "set")
         .about("The changes apply at the next start.")
@@ -97,6 +98,20 @@ fn change(vm: &VmView) -> WebUiAction {
         return action;
     }
     action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInputKind::Check)
+}
+
+pub(crate) fn annotate(vm: &VmView) -> WebUiAction {
+    let action = verb(vm, "Edit", "set").submit("Save").field(
+        "Add tags",
+        "add_tags",
+        " --add-tag ",
+        FormInputKind::Words(String::new()),
+    );
+    let action = match &vm.tags[..] {
+        [] => action,
+        _ => action.field("Remove tags", "remove_tags", " --remove-tag ", FormInputKind::Words(String::new())),
+    };
+    action.field("Notes", "notes", " --notes ", FormInputKind::Lines(vm.notes.clone()))
 }
 
 fn delete(vm: &VmView) -> WebUiAction {

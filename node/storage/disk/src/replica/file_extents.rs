@@ -9,6 +9,7 @@ use std::{
 };
 
 use rustix::{
+    fs::{SeekFrom, copy_file_range, fdatasync, seek},
     io::Errno,
     ioctl::{Opcode, Setter, Updater, ioctl, opcode},
 };
@@ -106,4 +107,25 @@ pub(super) fn clone_range(source: &File, target: &File, range: Range<u64>) -> Re
     let request = [source.as_raw_fd().cast_unsigned().into(), range.start, range.end - range.start, range.start];
     // SAFETY: FICLONERANGE only reads a `struct file_clone_range`, which consists of these four numbers.
     rustix::io::retry_on_intr(|| unsafe { ioctl(target, Setter::<FICLONERANGE, [u64; 4]>::new(request)) })
+}
+
+/// Copies the data in this range of `source` to `target`, and leaves the holes.
+pub(super) fn copy_range(source: &File, target: &File, Range { mut start, end }: Range<u64>) -> Result<(), Errno> {
+    while start < end {
+        start = match seek(source, SeekFrom::Data(start)) {
+            Err(Errno::NXIO) => break,
+            found => found?,
+        };
+        let hole = seek(source, SeekFrom::Hole(start))?.min(end);
+        while start < hole {
+            let (mut to, bytes) = (start, usize::try_from(hole - start).unwrap_or(usize::MAX));
+            if rustix::io::retry_on_intr(|| copy_file_range(source, Some(&mut start), target, Some(&mut to), bytes))?
+                == 0
+            {
+                return Err(Errno::IO);
+            }
+        }
+    }
+    // Otherwise the pool's guests would later wait for the whole copy to be written.
+    fdatasync(target)
 }

@@ -8,7 +8,10 @@ use std::{
     fs::File,
     ops::{ControlFlow, Range},
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
 };
 
@@ -26,6 +29,8 @@ use crate::{
 const STEP_EXTENTS: usize = 128;
 /// Maximum size of a step, in bytes.
 const STEP_BYTES: u64 = 1 << 30;
+/// Size of a step that copies, in bytes.
+const COPY_STEP_BYTES: u64 = 32 << 20;
 /// Steps are multiples of this, which is a multiple of every file system's block size.
 const ALIGN: u64 = 64 << 10;
 
@@ -56,12 +61,27 @@ pub struct PointInTimeClone {
     /// Lock order: this, then `cloned`.
     step: tokio::sync::Mutex<()>,
     siblings: Arc<PendingClones>,
+    may_copy: AtomicBool,
 }
 
 impl PointInTimeClone {
+    /// Lets it copy the data where the file system has no reflinks. Only for a source that nobody writes to, since a
+    /// write would wait for that.
+    pub fn allow_copying(&self) {
+        self.may_copy.store(true, Ordering::Relaxed);
+    }
+
     pub(super) fn begin(source: File, target: File, size: u64) -> Result<Arc<Self>, Errno> {
         let (siblings, cloned) = (clones_of(&source)?, Mutex::new(Ok(AllocationMap::new(size))));
-        let point = Arc::new(Self { source, target, size, cloned, step: tokio::sync::Mutex::default(), siblings });
+        let point = Arc::new(Self {
+            source,
+            target,
+            size,
+            cloned,
+            step: tokio::sync::Mutex::default(),
+            siblings,
+            may_copy: false.into(),
+        });
         let mut siblings = point.siblings.lock();
         siblings.retain(|other| other.strong_count() > 0);
         siblings.push(Arc::downgrade(&point));
@@ -102,6 +122,16 @@ impl PointInTimeClone {
 
     /// One step. Returns its end.
     fn clone_step(&self, range: &Range<u64>) -> Result<u64, Errno> {
+        match self.reflink_step(range) {
+            Err(Errno::OPNOTSUPP | Errno::XDEV | Errno::INVAL) if self.may_copy.load(Ordering::Relaxed) => {
+                let end = range.end.min(range.start + COPY_STEP_BYTES);
+                file_extents::copy_range(&self.source, &self.target, range.start..end).map(|()| end)
+            }
+            cloned => cloned,
+        }
+    }
+
+    fn reflink_step(&self, range: &Range<u64>) -> Result<u64, Errno> {
         let (mut extents, mut end) = (0, range.end);
         file_extents::for_each_extent(&self.source, range.clone(), |extent| {
             extents += 1;

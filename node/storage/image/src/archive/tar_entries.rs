@@ -21,10 +21,11 @@ const NAME_CHARS_MAX: usize = 1024;
 
 /// A regular file in an archive.
 #[derive(Debug, Clone)]
-pub(super) struct ArchiveEntry {
-    /// Its path, after [`normalise`].
-    pub(super) name: String,
-    pub(super) data: FileSlice,
+pub struct ArchiveEntry {
+    /// Its path, without `./` and backslashes.
+    pub name: String,
+    /// Its content.
+    pub data: FileSlice,
 }
 
 impl ArchiveEntry {
@@ -38,7 +39,7 @@ impl ArchiveEntry {
 }
 
 /// The regular files of an archive. No two have the same name.
-pub(super) struct ArchiveEntries(Vec<ArchiveEntry>);
+pub(super) struct ArchiveEntries(pub(super) Vec<ArchiveEntry>);
 
 impl ArchiveEntries {
     pub(super) fn list(archive: &FileSlice) -> Result<Self, ImageReadError> {
@@ -117,7 +118,7 @@ pub(super) fn normalise(path: &str) -> String {
 }
 
 /// Decodes UTF-8, UTF-16 with a byte order mark, or else Windows-1252.
-fn decode(bytes: &[u8]) -> String {
+pub(crate) fn decode(bytes: &[u8]) -> String {
     let encoding = if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 };
     encoding.decode(bytes).0.into_owned()
 }

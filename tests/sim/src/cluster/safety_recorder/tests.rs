@@ -51,8 +51,15 @@ impl SafetyRecorderFixture {
 
     fn commit(&mut self, by: Owner, command: Command) -> OpId {
         self.entries += 1;
-        let proposal =
-            Proposal { user: None, trigger: None, id: OpId([self.entries; 16]), by: by.node, at: 1, command };
+        let proposal = Proposal {
+            user: None,
+            scope: None,
+            trigger: None,
+            id: OpId([self.entries; 16]),
+            by: by.node,
+            at: 1,
+            command,
+        };
         self.state.apply(u64::from(self.entries), &proposal).outcome.into_result().unwrap();
         let view = AppliedState { applied: self.entries.into(), state: Arc::new(self.state.clone()) };
         self.recorder.applied("n1", &view);

@@ -45,7 +45,12 @@ impl QemuGuest {
             HotpluggableDevice::Disk(volume) => {
                 let slot = spec.disk_slots().find(|(of, _)| of == volume).ok_or_else(not_in_spec)?.1;
                 let plug = |socket| {
-                    self.machine.plug_disk(DiskNbdSocket { slot, serial: self.drives.serial(*volume), socket })
+                    self.machine.plug_disk(DiskNbdSocket {
+                        slot,
+                        serial: self.drives.serial(*volume),
+                        sata_port: None,
+                        socket,
+                    })
                 };
                 self.plug_volume(generation, AttachedDisk::data(*volume), Some(slot), plug).await
             }

@@ -5,11 +5,14 @@
 use std::{sync::Arc, time::Duration};
 
 use pollux_api::{
-    ApiError, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportVm, ImportVolume, InstallVm, TransferKind,
-    UserView,
+    ApiError, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
+    ImportVolume, InstallVm, TransferKind, UserView,
 };
 use pollux_http::caller::{self, run_as, with_caller};
-use pollux_state::{Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX};
+use pollux_state::{
+    Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX,
+    text_sanitizing::sanitize,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{blocking, export_file, finish_transfer};
@@ -25,11 +28,13 @@ const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a user asked for.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::storage) enum TransferRequest {
+pub(crate) enum TransferRequest {
     Import(String, ImportVolume),
     Export(String, ExportVolume),
     VmFromImage(Box<ImportVm>),
     VmFromIso(Box<InstallVm>),
+    StreamedVm(Box<ImportMachine>),
+    StreamedImage(ImportImage),
 }
 
 /// The request of a [`NodeJob`]. Later versions must be able to read it.
@@ -43,7 +48,7 @@ struct JobRecord {
 }
 
 /// A job whose request is being validated.
-pub(super) enum PendingJob {
+pub(crate) enum PendingJob {
     New(TransferRequest),
     Restarted(OpId, TransferProgress),
 }
@@ -60,9 +65,12 @@ impl JobRecord {
             TransferRequest::Export(name, it) => (TransferKind::Export, name, false, it.path.clone()),
             TransferRequest::VmFromImage(it) => (TransferKind::Import, &it.vm.name, true, it.image.path.clone()),
             TransferRequest::VmFromIso(it) => (TransferKind::Import, &it.vm.name, true, it.discs.join(", ")),
+            TransferRequest::StreamedVm(it) => (TransferKind::Import, &it.vm.name, true, sanitize(&it.source)),
+            TransferRequest::StreamedImage(it) => (TransferKind::Import, &it.image.name, false, sanitize(&it.source)),
         };
         ImportExportJobView {
             id: self.number,
+            user: self.user.as_ref().map(|user| user.name.clone()),
             kind,
             volume: volume.clone(),
             vm: is_vm.then(|| volume.clone()),
@@ -87,10 +95,7 @@ fn title(view: &ImportExportJobView) -> String {
 
 impl DaemonApiService {
     /// Validates a request, and starts its job.
-    pub(in crate::storage) async fn start_transfer(
-        &self,
-        request: TransferRequest,
-    ) -> Result<ImportExportJobView, ApiError> {
+    pub(crate) async fn start_transfer(&self, request: TransferRequest) -> Result<ImportExportJobView, ApiError> {
         self.validate_and_launch(request.clone(), PendingJob::New(request)).await
     }
 
@@ -110,12 +115,14 @@ impl DaemonApiService {
                 (paths, Box::pin(self.create_from_image(*it, job)).await)
             }
             TransferRequest::VmFromIso(it) => (it.discs.clone(), Box::pin(self.create_with_installer(*it, job)).await),
+            TransferRequest::StreamedVm(it) => (Vec::new(), Box::pin(self.receive_vm(*it, job)).await),
+            TransferRequest::StreamedImage(it) => (Vec::new(), Box::pin(self.receive_image(it, job)).await),
         };
         self.0.uploads.discard_on_error(paths, started).await
     }
 
     /// Records a validated job, and runs `work` in the background.
-    pub(super) async fn launch<F: Future<Output = Result<(), ApiError>> + Send + 'static>(
+    pub(crate) async fn launch<F: Future<Output = Result<(), ApiError>> + Send + 'static>(
         &self,
         job: PendingJob,
         total_bytes: u64,
@@ -186,7 +193,11 @@ impl DaemonApiService {
     /// A job of this daemon, or one that it is about to restart.
     pub(in crate::storage) fn find_transfer(&self, number: u64) -> Option<ImportExportJobView> {
         let in_log = || self.own_jobs().iter().filter_map(|(_, job)| JobRecord::of(job)).find(|it| it.number == number);
-        self.0.transfers.find(number).or_else(|| in_log().map(|record| record.view()))
+        self.0
+            .transfers
+            .find(number)
+            .or_else(|| in_log().map(|record| record.view()))
+            .filter(crate::visibility::transfer)
     }
 
     /// Runs the jobs that earlier daemons left unfinished. Their volumes must have been deleted.

@@ -140,6 +140,7 @@ impl DaemonApiService {
     ) -> Result<VolumeId, ApiError> {
         let proposal = proposal(&self.0, self.0.minter().next_id(), create);
         if let Command::CreateVolume { name, .. }
+        | Command::Image(pollux_state::ImageCommand::CloneImage { name, .. })
         | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
         {
             journal.add(name, proposal.at).await?;
@@ -192,7 +193,7 @@ impl DaemonApiService {
     }
 
     /// The number of bytes that may be written into each of these pools.
-    async fn writable_bytes(&self, pool_names: &[String]) -> Result<u64, ApiError> {
+    pub(crate) async fn writable_bytes(&self, pool_names: &[String]) -> Result<u64, ApiError> {
         let pools = self.pools().await?;
         let mut limit = u64::MAX;
         for place in pool_names {
@@ -256,7 +257,7 @@ async fn changes(daemon: &DaemonContext, request: &ImportVolume) -> Result<Vec<I
 
 /// Waits until all replicas of a new volume exist. Fails if one cannot be created: an import is too slow to gamble on
 /// that.
-async fn wait_for_replicas(daemon: &DaemonContext, volume: VolumeId) -> Result<(), ApiError> {
+pub(crate) async fn wait_for_replicas(daemon: &DaemonContext, volume: VolumeId) -> Result<(), ApiError> {
     let state = wait_created(daemon, &[volume], CREATE_TIMEOUT_MS).await;
     let Some(it) = state.volumes.get(&volume) else {
         let message = "another user deleted the volume in the meantime";

@@ -3,12 +3,12 @@
 //!
 //! A failure removes the volume of the import, or the file of the export. The creation of a VM from an image ([`vm`]) is an import, too.
 
-mod durable_job;
+pub(crate) mod durable_job;
 mod export;
 mod export_file;
-mod import;
+pub(crate) mod import;
 pub(crate) mod vm_creation_journal;
-mod vm_from_image;
+pub(crate) mod vm_from_image;
 mod vm_from_iso;
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
-pub(super) use self::durable_job::TransferRequest;
+pub(crate) use self::durable_job::TransferRequest;
 use crate::{
     api_helpers::{DaemonApiService, starting_error},
     jobs::TransferProgress,
@@ -30,7 +30,7 @@ use crate::{
 const PROGRESS_INTERVAL_MS: u64 = 200;
 
 /// The phase of the full copy.
-const COPYING: &str = "copying";
+pub(crate) const COPYING: &str = "copying";
 /// The phase that applies incremental files.
 const APPLYING: &str = "applying";
 
@@ -55,6 +55,15 @@ async fn with_progress<T>(
     writes: &'static str,
     work: impl Future<Output = Result<T, ImageConvertError>>,
 ) -> Result<(), ApiError> {
+    report_during(reporter, progress, writes, work).await.map(drop).map_err(convert_error)
+}
+
+pub(crate) async fn report_during<T>(
+    reporter: &TransferProgress,
+    progress: &watch::Sender<ImageConvertProgress>,
+    writes: &'static str,
+    work: impl Future<Output = T>,
+) -> T {
     let report = || {
         let now = *progress.borrow();
         reporter.send_modify(|view| {
@@ -68,7 +77,7 @@ async fn with_progress<T>(
         tokio::select! {
             ended = &mut work => {
                 report();
-                return ended.map(drop).map_err(convert_error);
+                return ended;
             }
             _ = tick.tick() => report(),
         }
@@ -90,7 +99,7 @@ fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
     }
 }
 
-fn convert_error(error: ImageConvertError) -> ApiError {
+pub(crate) fn convert_error(error: ImageConvertError) -> ApiError {
     let code = match &error {
         ImageConvertError::Source(ImportSourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
         ImageConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,

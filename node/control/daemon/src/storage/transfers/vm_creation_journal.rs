@@ -75,7 +75,7 @@ impl VmCreationJournal {
     /// Deletes the unattached volumes that match `filter`. `false`: some remain.
     async fn delete(&self, daemon: &DaemonContext, filter: fn(&Volume) -> bool) -> bool {
         let state = daemon.applied();
-        let made = state.volumes.values().filter(|it| self.covers(it) && filter(it));
+        let made = state.volumes.values().filter(|it| self.covers(it) && it.image.is_none() && filter(it));
         let made: Vec<VolumeId> = made.map(|it| it.id).collect();
         discard_volumes(daemon, &made).await.is_empty()
     }
@@ -85,6 +85,12 @@ impl VmCreationJournal {
         if let Err(error) = dir::ignore_not_found(pollux_qemu::in_place(|| fs::remove_file(&self.path))) {
             tracing::warn!(path = %self.path.display(), %error, "cannot delete a VM creation journal");
         }
+    }
+
+    /// The volumes that were created so far.
+    pub(super) fn volumes(&self, state: &pollux_state::ClusterState) -> Vec<VolumeId> {
+        let named = self.pending.volumes.keys().filter_map(|name| state.volume_named(name));
+        named.filter(|volume| self.covers(volume)).map(|volume| volume.id).collect()
     }
 
     fn covers(&self, volume: &Volume) -> bool {

@@ -9,12 +9,13 @@
 
 use pollux_api::{
     ApiError, CreateVm, ErrorCode, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume,
-    NewVmImageSource, PoolView,
+    NewVmImageSource, PoolView, VmView,
 };
 use pollux_http::Storage as _;
 use pollux_state::{
     ClusterState, Command,
     limits::{NAME_MAX, VOLUMES_MAX},
+    smbios_uuid::SmbiosUuid,
     validation::check_name,
 };
 
@@ -43,7 +44,15 @@ pub(super) struct NewVmVolumePlan {
 impl DaemonApiService {
     /// The pools for the volumes of a new VM whose user names none.
     pub(crate) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
-        choose_pools(&self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
+        self.pools_or_default(&[], vm.node.as_deref()).await
+    }
+
+    /// The pools that a request names, or else the default ones for a VM on `node`.
+    pub(crate) async fn pools_or_default(&self, named: &[String], node: Option<&str>) -> Result<Vec<String>, ApiError> {
+        if !named.is_empty() {
+            return Ok(named.to_vec());
+        }
+        choose_pools(&self.pools().await?, node.unwrap_or(self.0.identity.name()))
     }
 
     /// The command that creates a stand-in for the boot disk in a dry run.
@@ -110,7 +119,7 @@ impl DaemonApiService {
 
     async fn create_all(
         &self,
-        mut vm: CreateVm,
+        vm: CreateVm,
         parts: NewVmVolumePlan,
         nvram: &[PlannedNvramVolume],
         journal: &mut VmCreationJournal,
@@ -129,19 +138,35 @@ impl DaemonApiService {
         if let Some(create) = empty {
             self.new_volume(create, journal).await?;
         }
+        self.finish_vm_creation(vm, None, nvram, journal).await.map(drop)
+    }
+
+    /// Creates the firmware and TPM volumes of a VM whose disks exist, and the VM.
+    pub(crate) async fn finish_vm_creation(
+        &self,
+        mut vm: CreateVm,
+        uuid: Option<SmbiosUuid>,
+        nvram: &[PlannedNvramVolume],
+        journal: &mut VmCreationJournal,
+    ) -> Result<VmView, ApiError> {
         for volume in nvram {
             self.new_volume(volume.create(), journal).await?;
             let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
             *named = Some(volume.name.clone());
         }
         // The node was checked before the copy. Anything missing since then may return, and the start waits for it.
-        let new = Box::pin(self.validate_new_vm(&*self.state().await, vm)).await?;
-        Box::pin(self.commit_new_vm(new)).await.map(drop)
+        let (state, managed_by) = (self.state().await, vm.managed_by.clone());
+        for volume in journal.volumes(&state) {
+            self.set_managed_by(volume, &managed_by).await?;
+        }
+        let mut new = Box::pin(self.validate_new_vm(&state, vm)).await?;
+        new.spec.uuid = uuid;
+        Box::pin(self.commit_new_vm(new)).await
     }
 }
 
 /// Refuses the name of a VM if a VM or a volume has it.
-pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
+pub(crate) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     check_name("name", name).map_err(|refusal| refusal_error(&refusal))?;
     if state.vm_named(name).is_some() {
         let todo = "choose another name, or delete it first";
@@ -149,6 +174,9 @@ pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), Ap
     }
     let Some(volume) = state.volume_named(name) else { return Ok(()) };
     let message = format!("volume {name} already exists, and the disk of VM {name} would have the same name");
+    if !crate::visibility::volume(state, volume) {
+        return Err(ApiError::new(ErrorCode::AlreadyExists, message).todo("choose another name"));
+    }
     Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(name).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
         Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
         None => format!(
@@ -157,8 +185,13 @@ pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), Ap
     }))
 }
 
+/// The name of a new VM's disk: `NAME`, `NAME-disk2` and so on.
+pub(crate) fn disk_name(vm: &str, index: usize) -> String {
+    if index == 0 { vm.to_owned() } else { format!("{vm}-disk{}", index + 1) }
+}
+
 /// A name for the cloud-init volume that avoids those left by earlier VMs.
-fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
+pub(crate) fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
     let later = (2..=VOLUMES_MAX + 1).map(|number| format!("{vm}-seed-{number}"));
     let mut names = std::iter::once(format!("{vm}-seed")).chain(later);
     let free = names.find(|name| state.volume_named(name).is_none());

@@ -177,6 +177,23 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("volume purge", "recycle-bin"),
     ("volume undelete", "list of deleted"),
     ("volume undelete OLD", "volume"),
+    ("apply", "list of step"),
+    ("image add", "image"),
+    ("image delete", "image"),
+    ("image list", "list of image"),
+    ("image show", "image"),
+    ("sso disable", "sso"),
+    ("sso grant", "sso"),
+    ("sso revoke", "sso"),
+    ("sso set", "sso"),
+    ("sso show", "sso"),
+    ("vm import", "vm"),
+    ("vm import --dry-run", "vm-plan"),
+    ("vm migrate --tag", "list of bulk-result"),
+    ("vm restart --tag", "list of bulk-result"),
+    ("vm set --tag", "list of bulk-result"),
+    ("vm start --tag", "list of bulk-result"),
+    ("vm stop --tag", "list of bulk-result"),
 ];
 
 pub(super) fn current() -> ApiContract {

@@ -2,7 +2,10 @@
 
 use serde::{
     Deserializer,
-    de::{DeserializeOwned, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, Visitor, value::Error},
+    de::{
+        DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, IntoDeserializer, MapAccess, SeqAccess,
+        VariantAccess, Visitor, value::Error,
+    },
     forward_to_deserialize_any,
 };
 use serde_json::Value;
@@ -19,6 +22,8 @@ pub(super) enum JsonShape {
     Text,
     /// One of these words.
     Choice(Vec<String>),
+    /// An object with one of these keys. The shape is that of the first.
+    OneOf(Vec<String>, Box<JsonShape>),
     List(Box<JsonShape>),
     /// An object with arbitrary keys.
     Map(Box<JsonShape>),
@@ -58,6 +63,7 @@ impl JsonShape {
             Self::Boolean => true.into(),
             Self::Text => "x".into(),
             Self::Choice(words) => words[0].as_str().into(),
+            Self::OneOf(keys, first) => Value::Object([(keys[0].clone(), first.example())].into_iter().collect()),
             Self::List(inner) => Value::Array(vec![inner.example()]),
             Self::Map(inner) => Value::Object([("x".to_owned(), inner.example())].into_iter().collect()),
             Self::Object(fields) => fields.iter().map(|(name, shape)| (name.clone(), shape.example())).collect(),
@@ -76,6 +82,10 @@ impl JsonShape {
             Self::Choice(words) => {
                 kind("text");
                 words.iter().for_each(|word| each(name, format!("{word:?}")));
+            }
+            Self::OneOf(keys, _) => {
+                kind("object");
+                keys.iter().for_each(|key| each(&format!("{name}.{key}"), "object".into()));
             }
             Self::List(inner) => {
                 kind("list");
@@ -166,8 +176,7 @@ impl<'de> Deserializer<'de> for JsonShapeTracer<'_> {
         words: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        *self.0 = JsonShape::Choice(words.iter().map(|word| (*word).to_owned()).collect());
-        visitor.visit_enum(words[0].into_deserializer())
+        visitor.visit_enum(ShapeTracerFirstVariant(self.0, words.iter().map(|word| (*word).to_owned()).collect()))
     }
 
     forward_to_deserialize_any! {
@@ -182,6 +191,42 @@ fn wrap(shape: &mut JsonShape, kind: fn(Box<JsonShape>) -> JsonShape) -> &mut Js
         unreachable!("it was made so")
     };
     inner
+}
+
+/// The first variant of an enum with these names.
+struct ShapeTracerFirstVariant<'a>(&'a mut JsonShape, Vec<String>);
+
+impl<'de> EnumAccess<'de> for ShapeTracerFirstVariant<'_> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<(T::Value, Self), Error> {
+        Ok((seed.deserialize(IntoDeserializer::<Error>::into_deserializer(self.1[0].as_str()))?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for ShapeTracerFirstVariant<'_> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        *self.0 = JsonShape::Choice(self.1);
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        let mut first = JsonShape::Any;
+        let value = seed.deserialize(JsonShapeTracer(&mut first));
+        *self.0 = JsonShape::OneOf(self.1, Box::new(first));
+        value
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom("a tuple variant"))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], _: V) -> Result<V::Value, Error> {
+        Err(Error::custom("a struct variant"))
+    }
 }
 
 /// A list of one item, or a map of one entry.

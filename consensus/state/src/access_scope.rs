@@ -1,0 +1,110 @@
+//! Limits of a role: the VMs with certain tags, and certain networks.
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use core::{fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    annotations::check_tags,
+    invalid_setting::InvalidSetting,
+    limits::{NAME_MAX, SCOPE_ITEMS_MAX},
+    text_sanitizing::clip,
+    vlan::VlanTrunk,
+    vm::Nic,
+};
+
+/// The longest name of a Linux network interface.
+const BRIDGE_MAX: usize = 15;
+
+/// What a role applies to. The two limits are independent of each other.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AccessScope {
+    /// Only VMs and volumes with one of these tags. New ones that have none get the first. Empty: all.
+    pub tags: Vec<String>,
+    /// NICs may be connected only to these networks. Empty: to all.
+    pub networks: Vec<AllowedNetwork>,
+}
+
+/// A bridge, or some of its VLANs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowedNetwork {
+    /// Name of the bridge.
+    pub bridge: String,
+    /// Empty: NICs without a VLAN.
+    pub vlans: VlanTrunk,
+}
+
+impl AccessScope {
+    /// True if the role applies to the whole cluster.
+    #[must_use]
+    pub fn is_unlimited(&self) -> bool {
+        self.tags.is_empty() && self.networks.is_empty()
+    }
+
+    /// True if an object with these tags is within the scope.
+    #[must_use]
+    pub fn covers(&self, tags: &BTreeSet<String>) -> bool {
+        self.tags.is_empty() || self.tags.iter().any(|tag| tags.contains(tag))
+    }
+
+    /// True if all networks that the NIC reaches are within the scope.
+    #[must_use]
+    pub fn allows(&self, nic: &Nic) -> bool {
+        let on_bridge = || self.networks.iter().filter(|it| it.bridge == nic.bridge);
+        let has = |vlan: u16| on_bridge().any(|it| it.vlans.ranges().any(|range| range.contains(&vlan)));
+        let has_native = nic.vlan.map_or_else(|| on_bridge().any(|it| it.vlans.is_empty()), has);
+        self.networks.is_empty() || has_native && nic.trunk.ranges().flatten().all(has)
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), InvalidSetting> {
+        if self.tags.len().max(self.networks.len()) > SCOPE_ITEMS_MAX {
+            return Err(InvalidSetting("limits", format!("give at most {SCOPE_ITEMS_MAX} tags, and as many networks")));
+        }
+        check_tags(&self.tags.iter().cloned().collect())?;
+        self.networks.iter().try_for_each(AllowedNetwork::validate)
+    }
+}
+
+impl AllowedNetwork {
+    fn validate(&self) -> Result<(), InvalidSetting> {
+        let is_plain = self.bridge.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter));
+        if !is_plain || !(1..=BRIDGE_MAX).contains(&self.bridge.len()) {
+            let why =
+                format!("{:?}; give BRIDGE, or BRIDGE,vlan=20, or BRIDGE,vlan=20-29", clip(&self.bridge, NAME_MAX));
+            return Err(InvalidSetting("network", why));
+        }
+        self.vlans.check().map_err(|error| InvalidSetting("network", format!("{error}")))
+    }
+}
+
+impl FromStr for AllowedNetwork {
+    type Err = InvalidSetting;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSetting> {
+        let (bridge, vlans) = text.split_once(",vlan=").map_or((text, None), |(bridge, vlans)| (bridge, Some(vlans)));
+        let vlans = vlans.map(VlanTrunk::from_str).transpose();
+        let vlans = vlans.map_err(|error| InvalidSetting("network", format!("{error}")))?.unwrap_or_default();
+        let network = Self { bridge: bridge.into(), vlans };
+        network.validate().map(|()| network)
+    }
+}
+
+impl fmt::Display for AllowedNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.vlans.is_empty() { f.write_str(&self.bridge) } else { write!(f, "{},vlan={}", self.bridge, self.vlans) }
+    }
+}
+
+/// Continues a sentence about a role; empty without limits.
+impl fmt::Display for AccessScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.tags.is_empty() {
+            write!(f, " for VMs with the tag {}", self.tags.join(" or "))?;
+        }
+        let mut networks = self.networks.iter();
+        networks.next().map_or(Ok(()), |first| write!(f, " on the network {first}"))?;
+        networks.try_for_each(|network| write!(f, " or {network}"))
+    }
+}

@@ -1,0 +1,177 @@
+//! Adds, clones, caches and deletes images.
+
+use alloc::{boxed::Box, collections::BTreeSet, format, vec::Vec};
+
+use super::{
+    ApplyResult, EventSubject, LogEntryApplier, lookup::VolumeTerm, restores::check_restored,
+    volume_holds::check_complete, volume_snapshots::check_writable,
+};
+use crate::{
+    annotations::Annotations,
+    command::{ApplyOutcome, ImageCommand, Refusal},
+    id::{Generation, PoolId, ReplicaId, VmId, VolumeId},
+    image::{CachedImageVolume, Image, Template},
+    limits::{CACHED_IMAGES_MAX, IMAGES_MAX, NAME_MAX},
+    text_sanitizing::clip,
+    validation::check_name,
+    vm::{AttachedDisk, DiskRole, VmSpec},
+    volume::Volume,
+};
+
+/// Refuses a volume of an image.
+pub(super) fn check_not_in_image(volume: &Volume) -> Result<(), Refusal> {
+    let Some(image) = &volume.image else { return Ok(()) };
+    Err(Refusal::volume(volume, format!("it belongs to image {image}, and is read-only; see `pollux image --help`")))
+}
+
+impl LogEntryApplier<'_> {
+    pub(super) fn apply_image_command(&mut self, command: &ImageCommand) -> ApplyResult {
+        match command {
+            ImageCommand::AddImage { name, volumes, vm, annotations } => {
+                self.add_image(name, volumes, *vm, annotations)
+            }
+            ImageCommand::DeleteImage { name } => self.delete_image(name),
+            ImageCommand::CloneImage { of, name, size, pools } => self.clone_image(*of, name, *size, pools),
+            ImageCommand::CacheImage { of, volume, expect } => self.cache_image(*of, *volume, *expect),
+            ImageCommand::UncacheImage { replica } => {
+                self.state.images.cached.remove(replica);
+                Ok(ApplyOutcome::Done)
+            }
+        }
+    }
+
+    fn add_image(
+        &mut self,
+        name: &str,
+        volumes: &[AttachedDisk],
+        vm: Option<VmId>,
+        annotations: &Annotations,
+    ) -> ApplyResult {
+        check_name("image", name)?;
+        annotations.validate()?;
+        if self.state.images.named.contains_key(name) {
+            return Err(Refusal::NameTaken(name.into()));
+        }
+        if self.state.images.named.len() >= IMAGES_MAX {
+            return Err(Refusal::full("images", IMAGES_MAX));
+        }
+        let template = match (vm, volumes) {
+            (Some(vm), _) => Some(self.template_of(vm, volumes)?),
+            (None, [AttachedDisk { volume, role: DiskRole::Data | DiskRole::Iso(_) }]) => {
+                self.check_unattached(self.volume(*volume)?)?;
+                None
+            }
+            (None, _) => return Err(Refusal::invalid("image", "give one disk or ISO, or a VM")),
+        };
+        for disk in volumes {
+            self.check_freezable(self.volume(disk.volume)?)?;
+        }
+
+        vm.map_or(Ok(ApplyOutcome::Done), |vm| self.delete_vm(vm))?;
+        for disk in volumes {
+            let volume = self.volume_mut(disk.volume)?;
+            (volume.image, volume.annotations) = (Some(name.into()), None);
+        }
+        let image =
+            Image { volumes: volumes.into(), template, annotations: annotations.clone(), created: self.proposal.at };
+        self.state.images.named.insert(name.into(), image.into());
+        self.event(EventSubject::default(), format!("image {name} was added"));
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn template_of(&self, vm: VmId, volumes: &[AttachedDisk]) -> Result<Box<Template>, Refusal> {
+        let spec = &self.stopped_vm(vm)?.spec;
+        let own = spec
+            .disks
+            .iter()
+            .filter(|disk| volumes.contains(disk) && matches!(disk.role, DiskRole::Data | DiskRole::Firmware));
+        if !own.eq(volumes) || !volumes.iter().any(|disk| disk.role == DiskRole::Data) {
+            return Err(Refusal::invalid("image", format!("it needs at least one of the disks of VM {}", spec.name)));
+        }
+        let settings = VmSpec { disks: volumes.into(), uuid: None, annotations: None, ..spec.clone() };
+        Ok(Box::new(Template { spec: settings.assign_ports(), tpm: spec.tpm().is_some() }))
+    }
+
+    /// Checks that a volume has all of its data, and that nothing will change it.
+    fn check_freezable(&self, volume: &Volume) -> Result<(), Refusal> {
+        check_writable(volume)?;
+        check_complete(volume)?;
+        check_restored(volume)?;
+        self.check_idle(volume)?;
+        let reason = if self.state.snapshots_of(volume.id).next().is_some() {
+            "it has snapshots; delete them first, or use a clone"
+        } else if volume.rewound_replica().is_some() || volume.has_mismatch() {
+            "its replicas differ; see `pollux volume show`"
+        } else if volume.pending_replicas().next().is_some() {
+            "its replicas do not exist yet; try again in a moment"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::volume(volume, reason))
+    }
+
+    fn delete_image(&mut self, name: &str) -> ApplyResult {
+        let image = self.state.images.named.get(name).ok_or_else(|| Refusal::NoSuchImage(clip(name, NAME_MAX)))?;
+        let volumes: BTreeSet<VolumeId> = image.volumes.iter().map(|disk| disk.volume).collect();
+        let is_cached =
+            |source: ReplicaId| self.state.images.cached.get(&source).is_some_and(|it| volumes.contains(&it.of));
+        let waits = |clone: &&Volume| clone.replicas.values().any(|it| !it.made && it.copies.is_some_and(is_cached));
+        if let Some(clone) = self.state.volumes.find(VolumeTerm::AwaitsClone).find(waits) {
+            return Err(Refusal::volume(clone, format!("it is being cloned from image {name}; try again in a moment")));
+        }
+        for id in &volumes {
+            self.check_idle(self.volume(*id)?)?;
+            self.check_no_pending_copies(self.volume(*id)?)?;
+        }
+
+        volumes.iter().for_each(|id| drop(self.state.volumes.remove(id)));
+        self.purge_vms_with(&volumes);
+        self.state.images.cached.retain(|_, cached| !volumes.contains(&cached.of));
+        self.state.images.named.remove(name);
+        self.event(EventSubject::default(), format!("image {name} was deleted"));
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn image_volume(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+        let volume = self.volume(id)?;
+        volume.image.as_ref().map(|_| volume).ok_or_else(|| Refusal::volume(volume, "it is not part of an image"))
+    }
+
+    fn clone_image(&mut self, of: VolumeId, name: &str, size: u64, pools: &[PoolId]) -> ApplyResult {
+        let image = self.image_volume(of)?;
+        if size < image.size {
+            return Err(Refusal::invalid("size", format!("{size} bytes; the image has {}", image.size)));
+        }
+        let source = |pool: &PoolId| {
+            let missing = || Refusal::volume(image, format!("{} has no copy of it", self.state.pool_location(*pool)));
+            self.state.clone_source_in(image, *pool).map(|source| (*pool, source)).ok_or_else(missing)
+        };
+        let (sources, serial) = (pools.iter().map(source).collect::<Result<Vec<_>, _>>()?, image.serial.clone());
+
+        let created = self.create_volume(name, size, pools)?;
+        let clone = self.volume_mut(self.state.last_volume)?;
+        clone.serial = serial;
+        for replica in clone.replicas.values_mut() {
+            replica.copies = sources.iter().find(|(pool, _)| *pool == replica.pool).map(|(_, source)| *source);
+        }
+        Ok(created)
+    }
+
+    fn cache_image(&mut self, of: VolumeId, id: VolumeId, expect: Generation) -> ApplyResult {
+        let (image, copy) = (self.image_volume(of)?, self.volume_at(id, expect)?);
+        self.check_unattached(copy)?;
+        self.check_freezable(copy)?;
+        let only = copy.replicas.iter().next().filter(|(_, it)| copy.replicas.len() == 1 && it.is_healthy());
+        let Some((&replica, pool)) = only.map(|(id, it)| (id, it.pool)).filter(|_| copy.size == image.size) else {
+            return Err(Refusal::volume(copy, "a cached image needs one healthy replica of the image's size"));
+        };
+        if self.state.images.cached.len() >= CACHED_IMAGES_MAX {
+            return Err(Refusal::full("cached images", CACHED_IMAGES_MAX));
+        }
+        let (name, location) = (image.image.clone().unwrap_or_default(), self.state.pool_location(pool));
+        self.state.volumes.remove(&id);
+        self.state.images.cached.insert(replica, CachedImageVolume { of, pool, filled_as: id });
+        self.event(EventSubject::default(), format!("image {name} was copied to {location}"));
+        Ok(ApplyOutcome::Done)
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps users within the limits of their roles (safety rule 34).
+//!
+//! The check compares the state before and after an entry, so it covers any command that changes settings. It runs
+//! in log order, so a user who has just lost a VM cannot change it through a node that does not know that yet.
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+
+use super::{ApplyResult, LogEntryApplier};
+use crate::{
+    ClusterState, Refusal,
+    access_scope::AccessScope,
+    annotations::Annotations,
+    vm::{Nic, Vm, VmSpec},
+    volume::Volume,
+};
+
+impl LogEntryApplier<'_> {
+    /// Applies the command, and undoes it if its user may not have its effects.
+    pub(super) fn apply_within_scope(&mut self, apply: impl FnOnce(&mut Self) -> ApplyResult) -> ApplyResult {
+        let Some(scope) = self.scope_to_enforce() else { return apply(self) };
+        let before = self.state.clone();
+        let outcome = apply(self)?;
+        tag_new_objects(&before, self.state, &scope);
+        let checked = check_changes(&before, self.state, &scope);
+        if checked.is_err() {
+            *self.state = before;
+        }
+        checked.map(|()| outcome)
+    }
+
+    /// True if the proposal's user may know of this VM.
+    pub(super) fn user_sees(&self, vm: &Vm) -> bool {
+        self.scope_to_enforce().is_none_or(|scope| scope.covers(&vm.spec.annotations().tags))
+    }
+
+    /// The scope of the proposal's user. Operators without limits have one too, since they may not change who has access.
+    fn scope_to_enforce(&self) -> Option<AccessScope> {
+        let name = self.proposal.user.as_ref().filter(|_| self.rules.enforce_scopes)?;
+        // An import goes on after its user has been removed or signed out.
+        let Some(user) = self.state.access.users.get(name) else { return self.proposal.scope.as_deref().cloned() };
+        (!user.is_cluster_admin()).then(|| user.scope.clone())
+    }
+}
+
+/// Gives new VMs and volumes to the user's team, and to no other.
+fn tag_new_objects(before: &ClusterState, after: &mut ClusterState, scope: &AccessScope) {
+    let Some(default) = scope.tags.first() else { return };
+    let tagged = |annotations: &Annotations, inherited: &BTreeSet<String>| {
+        let mut tags = annotations.tags.clone();
+        tags.retain(|tag| scope.tags.contains(tag) || granting_tags(before).all(|granting| granting != tag));
+        tags.extend(inherited.iter().filter(|tag| scope.tags.contains(tag)).cloned());
+        tags.extend((!scope.covers(&tags)).then(|| default.clone()));
+        Annotations { tags, ..annotations.clone() }.boxed()
+    };
+    // An undeleted object keeps its ID, so it does not count as new.
+    let vms: Vec<_> = after.vms.keys().rev().copied().take_while(|id| *id > before.last_vm).collect();
+    for id in vms {
+        if let Some(vm) = after.vms.get_mut(&id) {
+            vm.spec.annotations = tagged(vm.spec.annotations(), &BTreeSet::new());
+        }
+    }
+    let volumes: Vec<_> = after.volumes.keys().rev().copied().take_while(|id| *id > before.last_volume).collect();
+    for id in volumes {
+        if let Some(volume) = after.volumes.get_mut(&id).filter(|it| it.snapshot.is_none() && it.user.is_none()) {
+            let inherited = sources(before, volume).flat_map(|source| before.tags_of(source)).cloned().collect();
+            volume.annotations = tagged(volume.annotations(), &inherited);
+        }
+    }
+}
+
+/// The volumes that a new one is cloned from.
+fn sources<'a>(state: &'a ClusterState, new: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+    new.replicas.values().filter_map(|replica| state.volume_of_replica(replica.copies?))
+}
+
+/// The tags to which some user or group is limited.
+fn granting_tags(state: &ClusterState) -> impl Iterator<Item = &String> {
+    let groups = state.access.single_sign_on.iter().flat_map(|it| &it.groups).map(|group| &group.scope);
+    state.access.users.values().map(|user| &user.scope).chain(groups).flat_map(|scope| &scope.tags)
+}
+
+fn check_changes(before: &ClusterState, after: &ClusterState, scope: &AccessScope) -> Result<(), Refusal> {
+    let outside = |kind: &str| {
+        Refusal::Forbidden(format!("this would change a {kind} without the tag {}", scope.tags.join(" or ")))
+    };
+    for (_, [old, new]) in after.vms.changed_since(&before.vms) {
+        if old.map(vm_settings) == new.map(vm_settings) {
+            continue;
+        }
+        if let Some((old, new)) = old.zip(new) {
+            check_granting_tags(before, old.spec.annotations(), new.spec.annotations())?;
+        }
+        if !old.into_iter().chain(new).all(|vm| scope.covers(&vm.spec.annotations().tags)) {
+            return Err(outside("VM"));
+        }
+        new.map_or(Ok(()), |new| check_new_nics(old, new, scope))?;
+    }
+    for (_, [old, new]) in after.volumes.changed_since(&before.volumes) {
+        if old.map(volume_settings) == new.map(volume_settings) {
+            continue;
+        }
+        // A volume that is detached takes the tags of its VM along.
+        if let Some((old, new)) = old.zip(new).filter(|(old, new)| old.user == new.user) {
+            check_granting_tags(before, old.annotations(), new.annotations())?;
+        }
+        if !(old.is_none_or(|it| scope.covers(before.tags_of(it)))
+            && new.is_none_or(|it| scope.covers(after.tags_of(it))))
+        {
+            return Err(outside("volume"));
+        }
+        let mut copied = new.filter(|_| old.is_none()).into_iter().flat_map(|new| sources(before, new));
+        if !copied.all(|source| source.image.is_some() || scope.covers(before.tags_of(source))) {
+            return Err(Refusal::Forbidden(format!(
+                "this would copy a volume without the tag {}",
+                scope.tags.join(" or ")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// What users decide about a VM, as opposed to what the cluster does with it.
+fn vm_settings(vm: &Vm) -> impl PartialEq + '_ {
+    (&vm.spec, &vm.next, vm.desired, vm.protection, &vm.reboot)
+}
+
+fn volume_settings(volume: &Volume) -> impl PartialEq + '_ {
+    (&volume.name, volume.size, volume.user, &volume.serial, &volume.annotations)
+}
+
+fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotations) -> Result<(), Refusal> {
+    let changed: BTreeSet<&String> = old.tags.symmetric_difference(&new.tags).collect();
+    granting_tags(state).find(|tag| changed.contains(tag)).map_or(Ok(()), |tag| {
+        Err(Refusal::Forbidden(format!(
+            "the tag {tag} gives users access, so only an admin without limits adds or removes it"
+        )))
+    })
+}
+
+/// A VM keeps the connections that somebody else gave it.
+fn check_new_nics(old: Option<&Vm>, new: &Vm, scope: &AccessScope) -> Result<(), Refusal> {
+    fn nics(vm: &Vm) -> impl Iterator<Item = &Nic> {
+        vm.next.as_deref().into_iter().chain([&vm.spec]).flat_map(VmSpec::connected_nics)
+    }
+    let is_same = |one: &Nic, other: &Nic| {
+        (one.mac, &one.bridge, one.vlan, &one.trunk) == (other.mac, &other.bridge, other.vlan, &other.trunk)
+    };
+    let is_old = |nic: &Nic| old.into_iter().flat_map(nics).any(|old| is_same(old, nic));
+    let Some(nic) = nics(new).find(|nic| !scope.allows(nic) && !is_old(nic)) else { return Ok(()) };
+    let allowed: Vec<String> = scope.networks.iter().map(|network| format!("{network}")).collect();
+    let vlan = nic.vlan.map(|vlan| format!(",vlan={vlan}")).unwrap_or_default();
+    Err(Refusal::Forbidden(format!(
+        "you may connect NICs to {}, but not to {}{vlan} or to other VLANs",
+        allowed.join(" and "),
+        nic.bridge
+    )))
+}

@@ -1,0 +1,133 @@
+//! Browser sessions, and the settings of single sign-on.
+
+use alloc::{boxed::Box, collections::BTreeSet, format, string::String, vec::Vec};
+
+use super::{ApplyResult, LogEntryApplier};
+use crate::{
+    UnixMs,
+    access::{Session, User},
+    command::{ApplyOutcome, ProviderIdentity, Refusal},
+    limits::{GROUPS_MAX, NAME_MAX, SESSIONS_MAX, SESSIONS_PER_USER_MAX, USERS_MAX},
+    single_sign_on::{GroupRole, OidcProvider, SingleSignOn, USER_SUFFIX, check_text},
+    text_sanitizing::clip,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn begin_session(&mut self, cookie: [u8; 32], key: [u8; 32], expires: UnixMs) -> ApplyResult {
+        if !self.state.access.users.values().any(|user| user.key == key) {
+            return Err(Refusal::invalid("key", "it was revoked"));
+        }
+        let sessions = &mut self.state.access.sessions;
+        let own = || sessions.iter().filter(|(_, session)| session.key == key);
+        let evicted = if own().count() >= SESSIONS_PER_USER_MAX {
+            own().min_by_key(|(_, session)| session.expires)
+        } else {
+            sessions.iter().min_by_key(|(_, session)| session.expires).filter(|_| sessions.len() >= SESSIONS_MAX)
+        };
+        if let Some(evicted) = evicted.map(|(cookie, _)| *cookie) {
+            sessions.remove(&evicted);
+        }
+        sessions.insert(cookie, Session { key, expires });
+        self.end_stale_sessions();
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn begin_provider_session(
+        &mut self,
+        cookie: [u8; 32],
+        identity: &ProviderIdentity,
+        expires: UnixMs,
+    ) -> ApplyResult {
+        check_text("user name", &identity.name).and(check_text("subject", &identity.subject))?;
+        let (access, name) = (&self.state.access, format!("{}{USER_SUFFIX}", identity.name));
+        let current = access.single_sign_on.as_ref().filter(|it| it.provider.issuer == identity.issuer);
+        let Some((role, scope)) = current.and_then(|it| it.rights_of(&identity.groups)) else {
+            let why = format!(
+                "{name} is in no group that has a role; an admin gives one with `pollux sso grant GROUP --role ROLE`"
+            );
+            return Err(Refusal::Forbidden(why));
+        };
+        let is_present = |user: &&User| {
+            user.subject.is_none()
+                || access.sessions.values().any(|it| it.key == user.key && it.expires > self.proposal.at)
+        };
+        let (key, since) = match access.users.get(&name).filter(is_present) {
+            Some(user) if user.subject.as_ref() == Some(&identity.subject) => (user.key, user.since),
+            Some(_) => {
+                let why = format!(
+                    "another account of the provider is signed in as {name}; an admin ends that with `pollux user remove`"
+                );
+                return Err(Refusal::Forbidden(why));
+            }
+            None if access.users.values().filter(is_present).count() >= USERS_MAX => {
+                return Err(Refusal::full("users", USERS_MAX));
+            }
+            None => self.check_key_unused(&identity.key).map(|()| (identity.key, self.proposal.at))?,
+        };
+        self.state.access.users.insert(name, User { role, key, since, scope, subject: Some(identity.subject.clone()) });
+        self.begin_session(cookie, key, expires)
+    }
+
+    /// Removes the sessions that have expired or lost their key, and the provider's users who have none left.
+    pub(super) fn end_stale_sessions(&mut self) {
+        let (access, now) = (&mut self.state.access, self.proposal.at);
+        let keys: BTreeSet<_> = access.users.values().map(|user| user.key).collect();
+        access.sessions.retain(|_, session| session.expires > now && keys.contains(&session.key));
+        let signed_in: BTreeSet<_> = access.sessions.values().map(|session| session.key).collect();
+        access.users.retain(|_, user| user.subject.is_none() || signed_in.contains(&user.key));
+    }
+
+    pub(super) fn set_provider(&mut self, provider: Option<&OidcProvider>) -> Result<String, Refusal> {
+        let Some(provider) = provider else {
+            self.single_sign_on()?;
+            self.state.access.single_sign_on = None;
+            self.sign_out_provider_users();
+            return Ok("single sign-on was disabled".into());
+        };
+        provider.validate()?;
+        let access = &mut self.state.access;
+        if access.users.is_empty() {
+            let why = "it needs a user with a key, for times when the provider is down; run `pollux user add NAME --role admin` first";
+            return Err(Refusal::invalid("single sign-on", why));
+        }
+        // A group of the same name at another provider has other members.
+        let same = access.single_sign_on.take().filter(|old| old.provider.issuer == provider.issuer);
+        let groups = same.map_or_else(Vec::new, |old| old.groups);
+        access.single_sign_on = Some(Box::new(SingleSignOn { provider: provider.clone(), groups }));
+        self.sign_out_provider_users();
+        Ok(format!("users now sign in at {}", provider.issuer))
+    }
+
+    pub(super) fn set_group_role(&mut self, new: &GroupRole) -> Result<String, Refusal> {
+        check_text("group", &new.group).and(new.scope.validate())?;
+        let groups = &mut self.single_sign_on()?.groups;
+        match groups.iter().position(|it| it.group == new.group) {
+            Some(at) if groups[at] == *new => {}
+            Some(at) => {
+                groups[at] = new.clone();
+                self.sign_out_provider_users();
+            }
+            None if groups.len() >= GROUPS_MAX => return Err(Refusal::full("groups", GROUPS_MAX)),
+            None => groups.push(new.clone()),
+        }
+        Ok(format!("group {} now has the role {}{}", new.group, new.role.name(), new.scope))
+    }
+
+    pub(super) fn remove_group_role(&mut self, group: &str) -> Result<String, Refusal> {
+        let groups = &mut self.single_sign_on()?.groups;
+        let missing =
+            || Refusal::invalid("group", format!("{} has no role; see `pollux sso show`", clip(group, NAME_MAX)));
+        groups.remove(groups.iter().position(|it| it.group == group).ok_or_else(missing)?);
+        self.sign_out_provider_users();
+        Ok(format!("group {group} no longer has a role"))
+    }
+
+    fn single_sign_on(&mut self) -> Result<&mut SingleSignOn, Refusal> {
+        let missing = || Refusal::invalid("single sign-on", "it is not set up; see `pollux sso set --help`");
+        self.state.access.single_sign_on.as_deref_mut().ok_or_else(missing)
+    }
+
+    fn sign_out_provider_users(&mut self) {
+        self.state.access.users.retain(|_, user| user.subject.is_none());
+    }
+}

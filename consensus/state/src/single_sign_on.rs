@@ -1,0 +1,106 @@
+//! The OpenID provider, and the roles of its groups.
+
+use alloc::{format, string::String, vec::Vec};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    access_role::AccessRole,
+    access_scope::AccessScope,
+    invalid_setting::InvalidSetting,
+    limits::{OIDC_CERTIFICATES_MAX, OIDC_TEXT_MAX, SCOPE_ITEMS_MAX},
+    notifications::Secret,
+};
+
+/// The end of the names of the provider's users. The names of users with a key have no `@`.
+pub const USER_SUFFIX: &str = "@sso";
+
+/// Sign-in through an OpenID provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SingleSignOn {
+    /// The provider.
+    pub provider: OidcProvider,
+    /// In the order in which they were added.
+    pub groups: Vec<GroupRole>,
+}
+
+/// An OpenID provider, and this cluster's registration there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OidcProvider {
+    /// Its issuer URL.
+    pub issuer: String,
+    /// The cluster's client ID.
+    pub client_id: String,
+    /// `None`: a public client.
+    pub client_secret: Option<Secret>,
+    /// PEM certificates that replace the hosts' trusted CAs for this provider. Empty: none.
+    pub ca_certificates: String,
+    /// The OAuth scopes to request besides `openid`, separated by spaces.
+    pub scopes: String,
+    /// The claim with the user's name.
+    pub username_claim: String,
+    /// The claim with the user's groups.
+    pub groups_claim: String,
+}
+
+/// The rights of a group's members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupRole {
+    /// The group, as the provider names it.
+    pub group: String,
+    /// Their role.
+    pub role: AccessRole,
+    /// Its limits.
+    pub scope: AccessScope,
+}
+
+impl SingleSignOn {
+    /// The rights of a member of these groups: the highest role, for what the groups with that role are limited to.
+    #[must_use]
+    pub fn rights_of(&self, groups: &[String]) -> Option<(AccessRole, AccessScope)> {
+        let own = || self.groups.iter().filter(|it| groups.contains(&it.group));
+        // Joining a limit on tags with a limit on networks would lift both, so only limits of the same kind are joined.
+        let rank = |it: &GroupRole| (it.role, it.scope.tags.is_empty(), it.scope.networks.is_empty());
+        let best = own().map(rank).max()?;
+        let mut scope = AccessScope::default();
+        for group in own().filter(|it| rank(it) == best) {
+            join(&mut scope.tags, &group.scope.tags);
+            join(&mut scope.networks, &group.scope.networks);
+        }
+        Some((best.0, scope))
+    }
+}
+
+fn join<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
+    for item in more {
+        if !all.contains(item) && all.len() < SCOPE_ITEMS_MAX {
+            all.push(item.clone());
+        }
+    }
+}
+
+impl OidcProvider {
+    /// Checks the limits.
+    ///
+    /// # Errors
+    /// The first invalid setting.
+    pub fn validate(&self) -> Result<(), InvalidSetting> {
+        check_text("issuer", &self.issuer)?;
+        check_text("client ID", &self.client_id)?;
+        check_text("username claim", &self.username_claim)?;
+        check_text("groups claim", &self.groups_claim)?;
+        self.client_secret.iter().try_for_each(|secret| check_text("client secret", &secret.0))?;
+        if self.ca_certificates.len() > OIDC_CERTIFICATES_MAX {
+            return Err(InvalidSetting("CA certificates", format!("give at most {OIDC_CERTIFICATES_MAX} bytes")));
+        }
+        if self.scopes.is_empty() { Ok(()) } else { check_text("scopes", &self.scopes) }
+    }
+}
+
+/// The refusal omits the text, which may be a secret.
+pub(crate) fn check_text(setting: &'static str, text: &str) -> Result<(), InvalidSetting> {
+    if (1..=OIDC_TEXT_MAX).contains(&text.len()) && !text.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(InvalidSetting(setting, format!("give 1 to {OIDC_TEXT_MAX} bytes on one line")))
+}

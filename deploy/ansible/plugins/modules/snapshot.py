@@ -1,0 +1,66 @@
+#!/usr/bin/python
+
+DOCUMENTATION = r"""
+module: snapshot
+short_description: Take, delete or roll back to a snapshot
+description: A snapshot that exists is not taken again.
+author: The Pollux project
+extends_documentation_fragment: pollux.cluster.connection
+options:
+  name:
+    description: Name of the snapshot.
+    type: "str"
+    required: true
+  state:
+    description: C(rolled_back) returns the disks of a stopped VM to the snapshot, and always counts as a change.
+    type: "str"
+    choices: ["present", "absent", "rolled_back"]
+    default: "present"
+  vm:
+    description: The VM whose disks it covers.
+    type: "str"
+  volume:
+    description: The one volume that it covers.
+    type: "str"
+"""
+
+EXAMPLES = r"""
+- name: Before the upgrade
+  pollux.cluster.snapshot:
+    vm: web
+    name: before-upgrade
+"""
+
+from ..module_utils.module import run_module
+
+OPTIONS = {
+    "state": {"type": "str", "choices": ["present", "absent", "rolled_back"], "default": "present"},
+    "vm": {"type": "str"},
+    "volume": {"type": "str"},
+}
+
+
+def work(module, pollux):
+    name, state, vm, volume = (module.params[key] for key in ["name", "state", "vm", "volume"])
+
+    def is_it(snapshot):
+        has_owner = snapshot["vm"] == vm if vm else any(part["of"] == volume for part in snapshot["volumes"])
+        return has_owner and snapshot["name"] == name
+
+    found = next(filter(is_it, pollux.run("snapshot", "list")), None)
+    if state == "present" and found and not found["usable"]:
+        module.fail_json(msg=f"snapshot {name} is unfinished; delete it first")
+    if state == "rolled_back" and not found:
+        module.fail_json(msg=f"{vm or volume} has no snapshot {name}")
+    verb, changed = {
+        "present": (["create"], not found),
+        "absent": (["delete", "--yes"], bool(found)),
+        "rolled_back": (["rollback", "--yes"], True),
+    }[state]
+    if changed and not module.check_mode:
+        pollux.run("snapshot", *verb, *(["--volume"] if volume else []), "--", vm or volume, name)
+    return {"changed": changed}
+
+
+if __name__ == "__main__":
+    run_module(OPTIONS, work, required_one_of=[("vm", "volume")], mutually_exclusive=[("vm", "volume")])

@@ -1,0 +1,179 @@
+//! Answers Terraform's calls.
+
+use std::{env, fs, sync::OnceLock};
+
+use anyhow::{Context as _, Result};
+use pollux_api::ApiError;
+use pollux_http::{DEFAULT_SOCKET, client::ApiClient};
+use pollux_provision::connection::{connect, default_key_file};
+use prost::Message as _;
+use serde::Deserialize;
+
+use crate::{
+    attributes::{AttributeSpec, Type, Usage, decode, encode, parse, schema},
+    image::Image,
+    messages::{
+        ApplyResponse, AttributePath, ChangeRequest, ConfigureRequest, ConfigureResponse, Diagnostic, ImportRequest,
+        ImportResponse, PathStep, PlanResponse, ReadRequest, SEVERITY_ERROR, SEVERITY_WARNING, SchemaResponse,
+        StateResponse, UpgradeRequest,
+    },
+    resource::{Kind, name_of},
+    vm::Vm,
+    volume::Volume,
+};
+
+const RESOURCES: [(&str, &dyn Kind); 3] = [("pollux_vm", &Vm), ("pollux_volume", &Volume), ("pollux_image", &Image)];
+/// The private state of a resource from its import until its first update.
+const IMPORTED: &[u8] = b"imported";
+
+/// A remote procedure.
+#[derive(Clone, Copy)]
+pub(crate) enum Call {
+    Schema,
+    Configure,
+    Upgrade,
+    Read,
+    Plan,
+    Apply,
+    Import,
+    /// One that succeeds with an empty response.
+    Acknowledge,
+}
+
+impl Call {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
+        Some(match path.trim_start_matches("/tfplugin6.Provider/") {
+            "GetProviderSchema" => Self::Schema,
+            "ConfigureProvider" => Self::Configure,
+            "UpgradeResourceState" => Self::Upgrade,
+            "ReadResource" => Self::Read,
+            "PlanResourceChange" => Self::Plan,
+            "ApplyResourceChange" => Self::Apply,
+            "ImportResourceState" => Self::Import,
+            "ValidateProviderConfig" | "ValidateResourceConfig" | "GetFunctions" | "StopProvider" => Self::Acknowledge,
+            "/plugin.GRPCController/Shutdown" => Self::Acknowledge,
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Provider {
+    client: OnceLock<ApiClient>,
+}
+
+#[derive(Deserialize)]
+struct Config {
+    cluster: Option<Vec<String>>,
+    key: Option<String>,
+}
+
+impl Provider {
+    /// The encoded response. The cluster's errors are part of it: an `Err` is a violation of the protocol.
+    pub(crate) async fn handle(&self, call: Call, request: &[u8]) -> Result<Vec<u8>> {
+        Ok(match call {
+            Call::Schema => schemas().encode_to_vec(),
+            Call::Configure => self.configure(ConfigureRequest::decode(request)?).await?.encode_to_vec(),
+            Call::Upgrade => upgrade(UpgradeRequest::decode(request)?)?.encode_to_vec(),
+            Call::Read => self.read(ReadRequest::decode(request)?).await?.encode_to_vec(),
+            Call::Plan => plan(ChangeRequest::decode(request)?)?.encode_to_vec(),
+            Call::Apply => self.apply(ChangeRequest::decode(request)?).await?.encode_to_vec(),
+            Call::Import => self.import(ImportRequest::decode(request)?).await?.encode_to_vec(),
+            Call::Acknowledge => Vec::new(),
+        })
+    }
+
+    fn client(&self) -> Result<&ApiClient> {
+        self.client.get().context("the provider is not configured")
+    }
+
+    async fn configure(&self, request: ConfigureRequest) -> Result<ConfigureResponse> {
+        let (config, mut diagnostics) = (decode(request.config)?.unwrap_or_default(), Vec::new());
+        let warn =
+            |summary| diagnostics.push(Diagnostic { severity: SEVERITY_WARNING, summary, detail: String::new() });
+        match new_client(parse(&config)?, warn).await {
+            Ok(client) => drop(self.client.set(client)),
+            Err(error) => diagnostics.extend(report(error)),
+        }
+        Ok(ConfigureResponse { diagnostics })
+    }
+
+    async fn read(&self, ReadRequest { type_name, state, private }: ReadRequest) -> Result<StateResponse> {
+        let prior = decode(state)?.unwrap_or_default();
+        let (state, diagnostics) = match kind(&type_name)?.refresh(self.client()?, prior.clone()).await {
+            Ok(actual) => (actual, Vec::new()),
+            Err(error) => (Some(prior), report(error)),
+        };
+        Ok(StateResponse { state: encode(state)?, diagnostics, private })
+    }
+
+    async fn apply(&self, request: ChangeRequest) -> Result<ApplyResponse> {
+        let (kind, client, prior) = (kind(&request.type_name)?, self.client()?, decode(request.prior)?);
+        let result = match (&prior, decode(request.wanted)?) {
+            (_, Some(planned)) => kind.apply(client, planned, prior.is_none()).await.map(Some),
+            (Some(prior), None) => kind.destroy(client, name_of(prior), prior).await.map(|()| None),
+            (None, None) => Ok(None),
+        };
+        Ok(match result {
+            Ok(state) => ApplyResponse { state: encode(state)?, ..ApplyResponse::default() },
+            Err(error) => ApplyResponse { state: encode(prior)?, private: request.private, diagnostics: report(error) },
+        })
+    }
+
+    async fn import(&self, ImportRequest { type_name, id }: ImportRequest) -> Result<ImportResponse> {
+        Ok(match kind(&type_name)?.import(self.client()?, &id).await {
+            Ok(values) => {
+                let resource = ReadRequest { type_name, state: encode(Some(values))?, private: IMPORTED.into() };
+                ImportResponse { resource: Some(resource), diagnostics: Vec::new() }
+            }
+            Err(error) => ImportResponse { resource: None, diagnostics: report(error) },
+        })
+    }
+}
+
+fn kind(type_name: &str) -> Result<&'static dyn Kind> {
+    let found = RESOURCES.into_iter().find(|(name, _)| *name == type_name);
+    Ok(found.with_context(|| format!("there is no resource type {type_name}"))?.1)
+}
+
+fn report(error: ApiError) -> Vec<Diagnostic> {
+    vec![Diagnostic { severity: SEVERITY_ERROR, summary: error.message, detail: error.todo }]
+}
+
+fn schemas() -> SchemaResponse {
+    let cluster = "Addresses of some nodes. By default POLLUX_CLUSTER, or else the local socket.";
+    let key = "A key from `pollux user add`. By default POLLUX_KEY, or else ~/.config/pollux/key.";
+    let attributes = vec![
+        AttributeSpec("cluster", Type::TextList, Usage::Optional, cluster),
+        AttributeSpec("key", Type::Text, Usage::Optional, key),
+    ];
+    let resources = RESOURCES.map(|(name, kind)| (name.to_owned(), schema(kind.noun(), kind.attributes())));
+    SchemaResponse { provider: Some(schema("A Pollux cluster", attributes)), resources: resources.into() }
+}
+
+fn upgrade(request: UpgradeRequest) -> Result<StateResponse> {
+    let stored = serde_json::from_slice(&request.raw_state.unwrap_or_default().json)?;
+    Ok(StateResponse { state: encode(Some(kind(&request.type_name)?.complete(stored)))?, ..StateResponse::default() })
+}
+
+fn plan(request: ChangeRequest) -> Result<PlanResponse> {
+    let (kind, prior, mut planned) = (kind(&request.type_name)?, decode(request.prior)?, decode(request.wanted)?);
+    let replaced_by = planned.iter_mut().flat_map(|it| kind.plan(prior.as_ref(), it, request.private == IMPORTED));
+    let path = |name: &str| AttributePath { steps: vec![PathStep { attribute_name: name.into() }] };
+    let requires_replace = replaced_by.map(path).collect();
+    Ok(PlanResponse { planned: encode(planned)?, requires_replace, private: request.private })
+}
+
+async fn new_client(Config { cluster, key }: Config, warn: impl FnOnce(String)) -> Result<ApiClient, ApiError> {
+    let local = ApiClient::new(env::var_os("POLLUX_SOCKET").unwrap_or_else(|| DEFAULT_SOCKET.into()));
+    let Some(nodes) =
+        cluster.or_else(|| Some(env::var("POLLUX_CLUSTER").ok()?.split(',').map(str::to_owned).collect()))
+    else {
+        return Ok(local);
+    };
+    let nodes = nodes.iter().map(|node| node.parse().map_err(|error| ApiError::invalid(format!("{node}: {error}"))));
+    let key = key.or_else(|| env::var("POLLUX_KEY").ok()).or_else(|| fs::read_to_string(default_key_file()).ok());
+    let key = key.ok_or_else(|| ApiError::invalid("a remote cluster needs a key").todo("set `key`, or POLLUX_KEY"))?;
+    let key = key.parse().map_err(|error| ApiError::invalid(format!("{error}")))?;
+    Ok(local.with_remote(connect(nodes.collect::<Result<_, _>>()?, key, warn).await?))
+}

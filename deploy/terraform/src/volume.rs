@@ -1,0 +1,69 @@
+//! `pollux_volume`.
+
+use async_trait::async_trait;
+use pollux_api::ApiError;
+use pollux_http::client::ApiClient;
+use pollux_provision::{Site, VolumeResource, delete_volume};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::{
+    attributes::{
+        AttributeSpec,
+        Type::{Number, Text, TextList},
+        Usage, Values, from_json, parse,
+    },
+    resource::Kind,
+};
+
+pub(crate) const GIB: u64 = 1 << 30;
+
+pub(crate) struct Volume;
+
+#[derive(Deserialize)]
+struct Config {
+    name: String,
+    size_gib: u32,
+    pools: Option<Vec<String>>,
+}
+
+#[async_trait]
+impl Kind for Volume {
+    fn noun(&self) -> &'static str {
+        "volume"
+    }
+
+    fn attributes(&self) -> Vec<AttributeSpec> {
+        vec![
+            AttributeSpec("id", Text, Usage::Computed, "Its name."),
+            AttributeSpec("name", Text, Usage::Identity, "Its name."),
+            AttributeSpec("size_gib", Number, Usage::Required, "Its size. It can only grow."),
+            // Self-healing moves replicas, and an edit of this list must not destroy the data.
+            AttributeSpec(
+                "pools",
+                TextList,
+                Usage::Optional,
+                "The pools in which it is created, as NODE:POOL. A later change has no effect.",
+            ),
+            AttributeSpec("serial", Text, Usage::Computed, "The guest finds it as /dev/disk/by-id/virtio-SERIAL."),
+        ]
+    }
+
+    fn site(&self, values: &Values) -> Result<Site, ApiError> {
+        let Config { name, size_gib, pools } = parse(values)?;
+        let volume = VolumeResource { size_bytes: u64::from(size_gib) * GIB, pools: pools.unwrap_or_default() };
+        Ok(Site { volumes: [(name, volume)].into(), ..Site::default() })
+    }
+
+    async fn read(&self, client: &ApiClient, name: &str, _: &Values) -> Result<Values, ApiError> {
+        let volume = client.volume(name).await?;
+        from_json(
+            json!({ "id": name, "name": name, "size_gib": volume.size_bytes.div_ceil(GIB), "serial": volume.serial }),
+        )
+    }
+
+    async fn destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<(), ApiError> {
+        // Terraform destroys a volume before it updates the VM that no longer lists it.
+        delete_volume(client, name, true).await
+    }
+}

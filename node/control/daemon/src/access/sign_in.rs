@@ -1,0 +1,94 @@
+//! Keys and browser sessions.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use pollux_api::{ApiError, ErrorCode, UserView};
+use pollux_auth::ApiKeySecret;
+use pollux_http::{ApiBackend as _, SignIn};
+use pollux_state::{AccessCommand, UnixMs};
+
+use crate::api_helpers::{DaemonApiService, READ_MS_MAX, dry_run_commands};
+
+impl SignIn for DaemonApiService {
+    fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView> {
+        self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
+    }
+
+    fn vm_id(&self, name: &str) -> Option<u64> {
+        self.applied().vm_named(name).map(|vm| vm.id.0)
+    }
+
+    fn may_see_vm(&self, user: &UserView, vm: u64) -> bool {
+        let has_tag = |vm: &pollux_state::vm::Vm| user.tags.iter().any(|tag| vm.spec.annotations().tags.contains(tag));
+        user.tags.is_empty() || self.applied().vms.get(&pollux_state::id::VmId(vm)).is_some_and(has_tag)
+    }
+
+    fn key_of_session(&self, cookie: &[u8; 32]) -> Option<[u8; 32]> {
+        self.applied().access.sessions.get(cookie).filter(|it| self.0.wall.now() < it.expires).map(|it| it.key)
+    }
+
+    fn begin_session(
+        &self,
+        cookie: [u8; 32],
+        key: [u8; 32],
+        lifetime: Duration,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(self.change_sessions(AccessCommand::BeginSession { cookie, key, expires: self.expiry(lifetime) }))
+    }
+
+    fn end_session(&self, cookie: [u8; 32]) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            if !self.applied().access.sessions.contains_key(&cookie) {
+                return Ok(());
+            }
+            self.change_sessions(AccessCommand::EndSession { cookie }).await
+        })
+    }
+
+    fn has_provider(&self) -> bool {
+        self.applied().access.single_sign_on.is_some()
+    }
+
+    fn provider_address(&self, attempt: ApiKeySecret, callback: String) -> BoxFuture<'_, Result<String, ApiError>> {
+        Box::pin(self.sign_in_address(attempt, callback))
+    }
+
+    fn begin_provider_session(
+        &self,
+        attempt: ApiKeySecret,
+        callback: String,
+        query: String,
+        cookie: [u8; 32],
+        lifetime: Duration,
+    ) -> BoxFuture<'_, Result<String, ApiError>> {
+        Box::pin(async move {
+            let identity = Box::new(self.identify(attempt, callback, query).await?);
+            let name = format!("{}{}", identity.name, pollux_state::single_sign_on::USER_SUFFIX);
+            self.change_sessions(AccessCommand::BeginProviderSession {
+                cookie,
+                identity,
+                expires: self.expiry(lifetime),
+            })
+            .await?;
+            Ok(name)
+        })
+    }
+}
+
+impl DaemonApiService {
+    fn expiry(&self, lifetime: Duration) -> UnixMs {
+        self.0.wall.now().saturating_add(lifetime.as_secs() * 1000)
+    }
+
+    /// Fails at once where a proposal would only time out, or add a refusal to the log.
+    async fn change_sessions(&self, command: AccessCommand) -> Result<(), ApiError> {
+        if self.age_ms().is_none_or(|age| age > READ_MS_MAX) {
+            return Err(ApiError::new(ErrorCode::NoQuorum, "this node has no contact with the cluster")
+                .todo("sign in with a key, or at another node"));
+        }
+        let command = command.into();
+        dry_run_commands(&self.0, &self.applied(), [&command])?;
+        self.propose(command).await.map(drop)
+    }
+}

@@ -1,0 +1,196 @@
+//! Clones the volumes of an image, after copying them to the pools that lack them.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode, VolumeFromImage, VolumeView};
+use pollux_http::{Storage as _, caller::with_caller};
+use pollux_pools::{HeldIdleVolume, VolumeHoldError};
+use pollux_state::{
+    ClusterState, Command, ImageCommand,
+    id::{PoolId, VolumeId},
+    limits::SECTOR_BYTES,
+    volume::VolumeHoldPurpose,
+};
+use tokio::time::Instant;
+
+use super::find_image;
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
+    snapshots::wait_settled,
+    storage::{
+        find_pool_ids, pools,
+        transfers::{convert_error, import::wait_for_replicas, vm_creation_journal::VmCreationJournal},
+    },
+};
+
+/// Interval between attempts to hold an image that somebody else is copying.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A volume to create: a clone, or an empty one.
+#[derive(Debug, Clone)]
+pub(super) struct NewVolume {
+    pub(super) of: Option<VolumeId>,
+    pub(super) name: String,
+    pub(super) size: u64,
+    pub(super) pools: Vec<PoolId>,
+}
+
+impl NewVolume {
+    /// A clone of the image's volume `of`, by default of its size.
+    pub(super) fn clone_of(
+        state: &ClusterState,
+        of: VolumeId,
+        name: String,
+        size: Option<u64>,
+        pools: Vec<PoolId>,
+    ) -> Result<Self, ApiError> {
+        let least = state.volumes.get(&of).map_or(0, |volume| volume.size);
+        let size = size.map_or(least, |size| size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size));
+        if size < least {
+            return Err(ApiError::invalid(format!(
+                "the disk in the image has {least} bytes, more than the {size} that were given"
+            )));
+        }
+        Ok(Self { of: Some(of), name, size, pools })
+    }
+
+    /// The command that creates it empty, which also stands for a clone in a dry run.
+    pub(super) fn create_empty(&self) -> Command {
+        Command::CreateVolume { name: self.name.clone(), size: self.size, pools: self.pools.clone() }
+    }
+}
+
+impl DaemonApiService {
+    pub(super) async fn create_volume_from_image(
+        &self,
+        image: &str,
+        request: VolumeFromImage,
+    ) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let [disk] = &find_image(&state, image)?.volumes[..] else {
+            let todo = format!("create a VM from it: `pollux vm create NAME --from {image}`");
+            return Err(ApiError::invalid(format!("image {image} has several volumes")).todo(todo));
+        };
+        let own = state
+            .volumes
+            .get(&disk.volume)
+            .into_iter()
+            .flat_map(|it| it.set.iter().take(2).map(|id| it.replicas[id].pool));
+        let pools = if request.pools.is_empty() { own.collect() } else { find_pool_ids(&state, &request.pools)? };
+        let volume = NewVolume::clone_of(&state, disk.volume, request.name.clone(), request.size_bytes, pools)?;
+        dry_run_commands(&self.0, &state, [&volume.create_empty()])?;
+        pools::check_size(&self.0, &volume.pools, volume.size).await?;
+        self.with_journal(&request.name, move |api, journal| {
+            Box::pin(async move { api.create_volumes(&[volume], journal).await })
+        })
+        .await?;
+        self.volume(&request.name).await
+    }
+
+    /// Runs `work` to its end even if the client leaves. If it fails, the volumes that it created are deleted.
+    pub(super) async fn with_journal<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl for<'a> FnOnce(
+            &'a Self,
+            &'a mut VmCreationJournal,
+        ) -> futures::future::BoxFuture<'a, Result<T, ApiError>>
+        + Send
+        + 'static,
+    ) -> Result<T, ApiError> {
+        let (api, mut journal) =
+            (Self(Arc::clone(&self.0)), VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), name));
+        let running = with_caller(async move {
+            let result = work(&api, &mut journal).await;
+            journal.close(&api.0, result.as_ref().map(drop).map_err(Clone::clone)).await.and(result)
+        });
+        let result = self.worker()?.run_detached(running).await;
+        result.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").todo("see `pollux volume list`")))
+    }
+
+    /// Creates volumes, and waits until their replicas exist.
+    pub(super) async fn create_volumes(
+        &self,
+        volumes: &[NewVolume],
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        let mut created = Vec::new();
+        for volume in volumes {
+            let NewVolume { name, size, pools, .. } = volume.clone();
+            let mut command = volume.create_empty();
+            if let Some(of) = volume.of {
+                for pool in &pools {
+                    Box::pin(self.cache_image(of, *pool, journal)).await?;
+                }
+                command = ImageCommand::CloneImage { of, name, size, pools }.into();
+            }
+            created.push(self.new_volume(command, journal).await?);
+        }
+        // Without reflinks a clone is a full copy, which can take hours.
+        wait_settled(&self.0, &created).await;
+        let state = self.applied();
+        let mut pending = created.iter().filter_map(|id| state.volumes.get(id)).flat_map(|it| it.pending_replicas());
+        let Some((_, replica)) = pending.next() else { return Ok(()) };
+        // The copy may be damaged or gone, so the next attempt makes a new one.
+        if let Some(source) =
+            replica.copies.filter(|it| replica.failed.is_some() && state.images.cached.contains_key(it))
+        {
+            self.propose(ImageCommand::UncacheImage { replica: source }.into()).await?;
+        }
+        let (pool, reason) =
+            (state.pool_location(replica.pool), replica.failed.as_deref().unwrap_or("its node does not respond"));
+        Err(ApiError::new(ErrorCode::StorageFailed, format!("the replica in {pool} cannot be created: {reason}"))
+            .pool(pool))
+    }
+
+    /// Copies an image's volume to a pool, unless it is there.
+    async fn cache_image(&self, of: VolumeId, pool: PoolId, journal: &mut VmCreationJournal) -> Result<(), ApiError> {
+        let deadline = Instant::now() + Duration::from_millis(CLONE_MS_MAX);
+        let missing_size = || {
+            let state = self.applied();
+            let image = state
+                .volumes
+                .get(&of)
+                .ok_or_else(|| refusal_error(&pollux_state::Refusal::NoSuchVolume(of.to_string())))?;
+            Ok::<_, ApiError>(state.clone_source_in(image, pool).is_none().then_some(image.size))
+        };
+        while missing_size()?.is_some() {
+            reject_on_witness(&self.0, "copy an image")?;
+            // The hold also keeps others from making the same copy.
+            match self.worker()?.hold(of, VolumeHoldPurpose::Export).await {
+                Ok(mut image) => {
+                    let copying = async {
+                        let Some(size) = missing_size()? else { return Ok(()) };
+                        self.copy_to_pool(&mut image, (of, size), pool, journal).await
+                    };
+                    let copied = Box::pin(copying).await;
+                    return copied.and(image.release(true).await.map_err(hold_error));
+                }
+                Err(VolumeHoldError::Refused(..)) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
+                Err(error) => return Err(hold_error(error)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_to_pool(
+        &self,
+        image: &mut HeldIdleVolume,
+        (of, size): (VolumeId, u64),
+        pool: PoolId,
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        let data_max = self.writable_bytes(&[self.applied().pool_location(pool)]).await?;
+        let name = format!("image-copy-{:.8}", self.0.minter().next_id().to_string());
+        let volume = self.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
+        wait_for_replicas(&self.0, volume).await?;
+        let mut copy = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let expect = copy.generation().next();
+        let copied = pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error);
+        let released = copy.release(copied.is_ok()).await.map_err(hold_error);
+        copied.and(released)?;
+        self.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
+    }
+}

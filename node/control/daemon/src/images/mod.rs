@@ -1,0 +1,160 @@
+//! API handlers for images (ADR 0059).
+
+mod cloning;
+mod new_vm;
+
+use pollux_api::{
+    AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, ImportExportJobView, ImportImage,
+    ImportMachine, UserRole, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+};
+use pollux_http::{Images, caller};
+use pollux_state::{
+    ClusterState, ImageCommand, VolumeCommand,
+    image::Image,
+    vm::{AttachedDisk, DiskRole},
+};
+
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands},
+    name_lookup::{find_vm, not_found},
+    storage::{find_volume, transfers::TransferRequest},
+    vms::{
+        clone_identity::seed_candidates,
+        spec_conversions::{annotations_from_api, settings_to_api},
+    },
+};
+
+impl Images for DaemonApiService {
+    async fn images(&self) -> Result<Vec<ImageView>, ApiError> {
+        let state = self.applied();
+        Ok(state.images.named.iter().map(|(name, image)| view(&state, name, image)).collect())
+    }
+
+    async fn image(&self, name: &str) -> Result<ImageView, ApiError> {
+        let state = self.applied();
+        Ok(view(&state, name, find_image(&state, name)?))
+    }
+
+    async fn add_image(&self, request: AddImage) -> Result<ImageView, ApiError> {
+        let state = self.state().await;
+        let (volumes, vm) = match (&request.volume, &request.vm) {
+            (Some(volume), None) => {
+                let volume = find_volume(&state, volume)?.id;
+                (vec![if request.iso { AttachedDisk::iso(volume, 0) } else { AttachedDisk::data(volume) }], None)
+            }
+            (None, Some(vm)) => {
+                caller::require_role(UserRole::Admin, "turn a VM into a template")?;
+                let vm = find_vm(&state, vm)?;
+                let (boot, seeds) = (vm.spec.data_disks().next(), seed_candidates(&state, &vm.spec));
+                let is_part = |disk: &&AttachedDisk| match disk.role {
+                    DiskRole::Data => Some(*disk) == boot || !seeds.contains(&disk.volume),
+                    DiskRole::Firmware => true,
+                    DiskRole::Iso(_) | DiskRole::Tpm => false,
+                };
+                (vm.spec.disks.iter().filter(is_part).cloned().collect(), Some(vm.id))
+            }
+            _ => return Err(ApiError::invalid("name either a volume or a VM")),
+        };
+        // The guest's fstab may name its disks by their serial numbers, which clones inherit once they are explicit.
+        let disks = volumes.iter().filter(|_| vm.is_some()).filter_map(|disk| state.volumes.get(&disk.volume));
+        let mut commands: Vec<_> =
+            disks.map(|it| VolumeCommand::SetSerial { volume: it.id, serial: it.serial() }.into()).collect();
+        let ids: Vec<_> = volumes.iter().map(|disk| disk.volume).collect();
+        let annotations = annotations_from_api(&[], &request.notes, request.managed_by);
+        commands.push(ImageCommand::AddImage { name: request.name.clone(), volumes, vm, annotations }.into());
+        dry_run_commands(&self.0, &state, &commands)?;
+        self.resync_replicas(&ids).await?;
+        for command in commands {
+            self.propose(command).await?;
+        }
+        self.image(&request.name).await
+    }
+
+    async fn delete_image(&self, name: &str) -> Result<ImageView, ApiError> {
+        let state = self.state().await;
+        let last = view(&state, name, find_image(&state, name)?);
+        self.propose(ImageCommand::DeleteImage { name: name.to_owned() }.into()).await.map(|_| last)
+    }
+
+    async fn vm_from_image(&self, name: &str, request: VmFromImage) -> Result<VmView, ApiError> {
+        Box::pin(self.create_vm_from_image(name, request)).await
+    }
+
+    async fn plan_vm_from_image(&self, name: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
+        Box::pin(self.preview_vm_from_image(name, request)).await
+    }
+
+    async fn volume_from_image(&self, name: &str, request: VolumeFromImage) -> Result<VolumeView, ApiError> {
+        Box::pin(self.create_volume_from_image(name, request)).await
+    }
+
+    async fn import_image(&self, request: ImportImage) -> Result<ImportExportJobView, ApiError> {
+        self.start_transfer(TransferRequest::StreamedImage(request)).await
+    }
+
+    async fn import_machine(&self, request: ImportMachine) -> Result<ImportExportJobView, ApiError> {
+        self.start_transfer(TransferRequest::StreamedVm(Box::new(request))).await
+    }
+
+    async fn plan_machine_import(&self, request: ImportMachine) -> Result<VmPlan, ApiError> {
+        Box::pin(self.plan_streamed_vm(request)).await
+    }
+}
+
+impl DaemonApiService {
+    /// Replicas may differ after a crash until the volume is opened, but each pool clones its own.
+    async fn resync_replicas(&self, volumes: &[pollux_state::id::VolumeId]) -> Result<(), ApiError> {
+        crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
+        let storage = self.worker()?;
+        let held = crate::snapshots::hold(storage, volumes).await?;
+        let is_equal = |id: &_| {
+            storage
+                .status(*id)
+                .is_some_and(|it| it.replicas.iter().all(|replica| !replica.healthy || replica.missing == 0))
+        };
+        let are_equal = volumes.iter().all(is_equal);
+        crate::snapshots::release(held).await;
+        are_equal.then_some(()).ok_or_else(|| {
+            ApiError::new(ErrorCode::InvalidVolumeState, "the replicas are still being resynced").todo("try again")
+        })
+    }
+}
+
+fn find_image<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Image, ApiError> {
+    let names = || state.images.named.keys().map(String::as_str);
+    let found = state.images.named.get(name).map(|image| &**image);
+    found.ok_or_else(|| not_found(ErrorCode::ImageNotFound, "image", name, names(), "pollux image list"))
+}
+
+fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
+    let volumes: Vec<_> = image.volumes.iter().filter_map(|disk| state.volumes.get(&disk.volume)).collect();
+    let cached = state.images.cached.values().filter(|it| volumes.first().is_some_and(|first| first.id == it.of));
+    let own = volumes.iter().take(1).flat_map(|first| first.replicas.values());
+    let mut pools: Vec<_> =
+        own.map(|it| it.pool).chain(cached.map(|it| it.pool)).map(|it| state.pool_location(it)).collect();
+    pools.sort();
+    pools.dedup();
+    let template = image.template.as_ref().map(|template| {
+        let settings = settings_to_api(state, &template.spec);
+        let nics = settings.nics.iter().map(|nic| CreateNic { mac: None, ..nic.clone() }).collect();
+        CreateVm { nics, tpm: Some(template.tpm), ..settings }
+    });
+    let is_iso = image.volumes.iter().any(|disk| matches!(disk.role, DiskRole::Iso(_)));
+    ImageView {
+        name: name.to_owned(),
+        kind: if template.is_some() {
+            ImageKind::Template
+        } else if is_iso {
+            ImageKind::Iso
+        } else {
+            ImageKind::Disk
+        },
+        size_bytes: volumes.first().map_or(0, |first| first.size),
+        volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
+        pools,
+        template,
+        notes: image.annotations.notes.clone(),
+        managed_by: image.annotations.managed_by.clone(),
+        created: image.created,
+    }
+}

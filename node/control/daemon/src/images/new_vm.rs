@@ -1,0 +1,145 @@
+//! Creates a VM from an image: clones of its volumes, a cloud-init disk, then the VM.
+
+use pollux_api::{
+    ApiError, CloudInit, CreateVm, Firmware, INSTALL_DISK_BYTES_DEFAULT, VmFromImage, VmPlan, VmView,
+    WINDOWS_DISK_BYTES_DEFAULT,
+};
+use pollux_cloud_init::{
+    cidata::DISK_BYTES,
+    seed::{CloudInitSeed, check_hostname, normalize_user_data},
+    static_addresses::network_config,
+};
+use pollux_disk::{DiskOp, perform};
+use pollux_state::{ClusterState, vm::DiskRole, volume::VolumeHoldPurpose};
+
+use super::{cloning::NewVolume, find_image, view};
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands, hold_error, reject_on_witness},
+    storage::{
+        find_pool_ids, find_volume, pools,
+        transfers::{
+            convert_error,
+            vm_from_image::{check_name_free, disk_name, seed_name},
+        },
+    },
+    vms::{create_vm::ValidatedNewVm, device_resolution::parse_mac, revisions_and_dry_runs::plan},
+};
+
+/// A VM that the cluster would accept, with the volumes to create first.
+struct PlannedVm {
+    vm: CreateVm,
+    volumes: Vec<NewVolume>,
+    /// The volume for cloud-init, and its content.
+    seed: Option<(String, Vec<u8>)>,
+    validated: ValidatedNewVm,
+}
+
+impl DaemonApiService {
+    pub(super) async fn preview_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
+        let state = self.state().await;
+        let PlannedVm { vm, validated, .. } = self.plan_from_image(&state, image, request).await?;
+        let waits_for = self.missing_prerequisites(&validated).await?.unwrap_or_default();
+        Ok(VmPlan { revision: None, waits_for, ..plan(&state, &validated.result, &vm.name)? })
+    }
+
+    pub(super) async fn create_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmView, ApiError> {
+        let name = request.vm.name.clone();
+        let PlannedVm { vm, volumes, seed, validated } =
+            self.plan_from_image(&*self.state().await, image, request).await?;
+        self.check_new_vm_startable(&validated).await?;
+        self.with_journal(&name, move |api, journal| {
+            Box::pin(async move {
+                api.create_volumes(&volumes, journal).await?;
+                if let Some((volume, content)) = seed {
+                    api.write_seed(&volume, content).await?;
+                }
+                api.finish_vm_creation(vm, None, &validated.nvram, journal).await
+            })
+        })
+        .await
+    }
+
+    async fn plan_from_image(
+        &self,
+        state: &ClusterState,
+        name: &str,
+        request: VmFromImage,
+    ) -> Result<PlannedVm, ApiError> {
+        let image = find_image(state, name)?;
+        let mut vm = request.vm.with_image(&view(state, name, image));
+        check_name_free(state, &vm.name)?;
+        self.spread(state, &mut vm, &request.pools).await?;
+        let pools = find_pool_ids(state, &self.pools_or_default(&request.pools, vm.node.as_deref()).await?)?;
+        let clone = |of, name, size| NewVolume::clone_of(state, of, name, size, pools.clone());
+        let empty = |name, size| NewVolume { of: None, name, size, pools: pools.clone() };
+        let keeps_variables = vm.firmware() == Firmware::Uefi
+            && vm.firmware_vars.is_none()
+            && image.template.as_ref().is_some_and(|it| it.spec.secure_boot == vm.has_secure_boot());
+        let (mut disks, mut others) = (Vec::new(), Vec::new());
+        for disk in &image.volumes {
+            match disk.role {
+                DiskRole::Data => {
+                    let size = request.disk_bytes.filter(|_| disks.is_empty());
+                    disks.push(clone(disk.volume, disk_name(&vm.name, disks.len()), size)?);
+                }
+                DiskRole::Iso(_) => {
+                    let default = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
+                    disks.push(empty(vm.name.clone(), request.disk_bytes.unwrap_or(default)));
+                    others.push(clone(disk.volume, format!("{}-iso", vm.name), None)?);
+                    vm.discs.insert(0, format!("{}-iso", vm.name));
+                }
+                DiskRole::Firmware if keeps_variables => {
+                    others.push(clone(
+                        disk.volume,
+                        vm.firmware_vars.insert(format!("{}-firmware", vm.name)).clone(),
+                        None,
+                    )?);
+                }
+                DiskRole::Firmware | DiskRole::Tpm => {}
+            }
+        }
+        let mut seed = None;
+        if let Some(settings) = request.cloud_init {
+            reject_on_witness(&self.0, "write a cloud-init disk")?;
+            let (volume, _) = seed.insert((seed_name(state, &vm.name)?, self.build_seed(&mut vm, settings)?));
+            disks.push(empty(volume.clone(), DISK_BYTES as u64));
+        }
+        vm.volumes.splice(..0, disks.iter().map(|disk| disk.name.clone()));
+        let volumes = [disks, others].concat();
+        let commands: Vec<_> = volumes.iter().map(NewVolume::create_empty).collect();
+        let validated =
+            Box::pin(self.validate_new_vm(&dry_run_commands(&self.0, state, &commands)?, vm.clone())).await?;
+        pools::check_size(&self.0, &pools, volumes.iter().map(|it| it.size).max().unwrap_or_default()).await?;
+        Ok(PlannedVm { vm, volumes, seed, validated })
+    }
+
+    /// Also gives the VM's NICs their MAC addresses, by which the network configuration names them.
+    fn build_seed(&self, vm: &mut CreateVm, settings: CloudInit) -> Result<Vec<u8>, ApiError> {
+        let invalid =
+            |setting: &str, error: &dyn std::error::Error| ApiError::invalid(format!("invalid {setting}: {error}"));
+        let CloudInit { hostname, ssh_keys: keys, user_data, addresses } = settings;
+        let macs = vm.nics.iter_mut().map(|nic| parse_mac(nic.mac.get_or_insert_with(|| self.new_mac().to_string())));
+        let macs = macs.collect::<Result<Vec<_>, _>>()?;
+        let network = (!addresses.is_empty()).then(|| network_config(&macs, &addresses)).transpose();
+        let hostname = hostname.unwrap_or_else(|| vm.name.clone());
+        check_hostname(&hostname).map_err(|error| invalid("host name", &error))?;
+        let user_data =
+            Some(user_data).filter(|text| !text.trim().is_empty()).map(|text| normalize_user_data(&text)).transpose();
+        let seed = CloudInitSeed {
+            instance: format!("{}-{}", vm.name, self.0.wall.now()),
+            hostname,
+            keys,
+            user_data: user_data.map_err(|error| invalid("user data", &error))?.unwrap_or_default(),
+            network: network.map_err(|error| invalid("addresses", &error))?,
+        };
+        seed.disk().map_err(|error| ApiError::invalid(error.to_string()))
+    }
+
+    async fn write_seed(&self, volume: &str, content: Vec<u8>) -> Result<(), ApiError> {
+        let volume = find_volume(&self.applied(), volume)?.id;
+        let mut held = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
+        let released = held.release(written.is_ok()).await.map_err(hold_error);
+        written.map_err(|error| convert_error(error.into())).and(released)
+    }
+}

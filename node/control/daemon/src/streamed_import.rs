@@ -1,0 +1,262 @@
+//! Imports whose disks the client reads and sends (ADR 0058).
+//!
+//! ```text
+//!   validate -> await the client's stream -> for each disk: create and hold a volume, write -> read all back
+//!     -> release them -> the VM, or the image
+//! ```
+
+use std::time::Duration;
+
+use pollux_api::{
+    AddImage, ApiError, CreateVm, ErrorCode, ImportExportJobView, ImportImage, ImportMachine, StreamedDisk, VmPlan,
+};
+use pollux_http::Images as _;
+use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
+use pollux_pools::HeldIdleVolume;
+use pollux_state::{
+    ClusterState, Command, ImageCommand, Refusal, VolumeCommand,
+    feature_level::IMPORTS_SINCE,
+    id::PoolId,
+    limits::{DATA_DISKS_MAX, VOLUME_BYTES},
+    smbios_uuid::SmbiosUuid,
+    vm::AttachedDisk,
+    volume::VolumeHoldPurpose,
+};
+use tokio::sync::{oneshot, watch};
+use tokio_util::io::StreamReader;
+
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
+    jobs::{ContentStream, TransferProgress},
+    storage::{
+        find_pool_ids, pools,
+        transfers::{
+            COPYING, convert_error,
+            durable_job::PendingJob,
+            import::wait_for_replicas,
+            report_during,
+            vm_creation_journal::VmCreationJournal,
+            vm_from_image::{check_name_free, disk_name},
+        },
+    },
+    vms::{create_vm::ValidatedNewVm, revisions_and_dry_runs::plan, spec_conversions::annotations_from_api},
+};
+
+/// Time for the client to begin sending.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The validated volumes of an import.
+struct StreamedVolumes {
+    disks: Vec<(String, StreamedDisk)>,
+    pools: Vec<PoolId>,
+    pool_names: Vec<String>,
+    /// The cluster state with them.
+    then: ClusterState,
+}
+
+impl StreamedVolumes {
+    fn create(&self, (name, disk): &(String, StreamedDisk)) -> Command {
+        let size = disk.size_bytes.max(*VOLUME_BYTES.start());
+        Command::CreateVolume { name: name.clone(), size, pools: self.pools.clone() }
+    }
+}
+
+/// What an import creates from its volumes.
+enum Product {
+    Vm(Box<(CreateVm, Option<SmbiosUuid>, ValidatedNewVm)>),
+    Image(AddImage),
+}
+
+impl DaemonApiService {
+    pub(crate) async fn plan_streamed_vm(&self, request: ImportMachine) -> Result<VmPlan, ApiError> {
+        let (state, name) = (self.state().await, request.vm.name.clone());
+        let (_, (.., new)) = self.validate_streamed_vm(&state, request).await?;
+        Ok(VmPlan { revision: None, ..plan(&state, &new.result, &name)? })
+    }
+
+    pub(crate) async fn receive_vm(
+        &self,
+        request: ImportMachine,
+        job: PendingJob,
+    ) -> Result<ImportExportJobView, ApiError> {
+        check_new(&job)?;
+        let (volumes, vm) = self.validate_streamed_vm(&*self.state().await, request).await?;
+        self.launch_streamed(job, volumes, Product::Vm(Box::new(vm))).await
+    }
+
+    pub(crate) async fn receive_image(
+        &self,
+        request: ImportImage,
+        job: PendingJob,
+    ) -> Result<ImportExportJobView, ApiError> {
+        check_new(&job)?;
+        let ImportImage { image, size_bytes, pools, .. } = request;
+        if image.volume.is_some() || image.vm.is_some() {
+            return Err(ApiError::invalid("an imported image has neither `volume` nor `vm`"));
+        }
+        let (state, volume) = (self.state().await, format!("image-{:.34}", image.name));
+        if state.images.named.contains_key(&image.name) {
+            return Err(ApiError::new(ErrorCode::AlreadyExists, format!("image {} already exists", image.name))
+                .todo("choose another name, or delete it first; the VMs that were made from it do not need it"));
+        }
+        let disks = vec![(volume.clone(), StreamedDisk { size_bytes, serial: None })];
+        let mut volumes = self.validate_streamed_volumes(&state, disks, &pools, None).await?;
+        // Only the name and the notes can be checked before the replicas exist.
+        let id = volumes.then.last_volume;
+        volumes
+            .then
+            .volumes
+            .get_mut(&id)
+            .into_iter()
+            .flat_map(|it| it.replicas.values_mut())
+            .for_each(|it| it.made = true);
+        let annotations = annotations_from_api(&[], &image.notes, image.managed_by.clone());
+        let add = ImageCommand::AddImage {
+            name: image.name.clone(),
+            volumes: vec![AttachedDisk::data(id)],
+            vm: None,
+            annotations,
+        };
+        dry_run_commands(&self.0, &volumes.then, [&add.into()])?;
+        self.launch_streamed(job, volumes, Product::Image(AddImage { volume: Some(volume), ..image })).await
+    }
+
+    async fn validate_streamed_vm(
+        &self,
+        state: &ClusterState,
+        request: ImportMachine,
+    ) -> Result<(StreamedVolumes, (CreateVm, Option<SmbiosUuid>, ValidatedNewVm)), ApiError> {
+        let ImportMachine { mut vm, uuid, disks, pools, .. } = request;
+        check_name_free(state, &vm.name)?;
+        if !(1..=DATA_DISKS_MAX).contains(&disks.len()) {
+            let message = format!("the VM has {} disks, and needs 1 to {DATA_DISKS_MAX}", disks.len());
+            return Err(ApiError::invalid(message).vm(&vm.name));
+        }
+        let uuid = uuid
+            .map(|text| text.parse().map_err(|error| ApiError::invalid(format!("invalid uuid: {error}"))))
+            .transpose()?;
+        self.spread(state, &mut vm, &pools).await?;
+        let disks: Vec<_> = (0..).map(|index| disk_name(&vm.name, index)).zip(disks).collect();
+        vm.volumes.splice(..0, disks.iter().map(|(name, _)| name.clone()));
+        let volumes = self.validate_streamed_volumes(state, disks, &pools, vm.node.as_deref()).await?;
+        let new = Box::pin(self.validate_new_vm(&volumes.then, vm.clone())).await?;
+        self.check_new_vm_startable(&new).await?;
+        Ok((volumes, (vm, uuid, new)))
+    }
+
+    async fn validate_streamed_volumes(
+        &self,
+        state: &ClusterState,
+        disks: Vec<(String, StreamedDisk)>,
+        pools: &[String],
+        node: Option<&str>,
+    ) -> Result<StreamedVolumes, ApiError> {
+        reject_on_witness(&self.0, "write to a volume")?;
+        if state.level < IMPORTS_SINCE {
+            return Err(refusal_error(&Refusal::NotYet { needed: IMPORTS_SINCE, cluster: state.level }));
+        }
+        let pool_names = self.pools_or_default(pools, node).await?;
+        let mut volumes =
+            StreamedVolumes { disks, pools: find_pool_ids(state, &pool_names)?, pool_names, then: state.clone() };
+        for disk @ (name, StreamedDisk { size_bytes, serial }) in &volumes.disks {
+            let create = [volumes.create(disk)];
+            volumes.then = dry_run_commands(&self.0, &volumes.then, &create).map_err(|error| error.volume(name))?;
+            let set_serial = serial
+                .clone()
+                .map(|serial| VolumeCommand::SetSerial { volume: volumes.then.last_volume, serial }.into());
+            volumes.then = dry_run_commands(&self.0, &volumes.then, &set_serial)?;
+            pools::check_size(&self.0, &volumes.pools, *size_bytes).await?;
+        }
+        self.writable_bytes(&volumes.pool_names).await?;
+        Ok(volumes)
+    }
+
+    async fn launch_streamed(
+        &self,
+        job: PendingJob,
+        volumes: StreamedVolumes,
+        product: Product,
+    ) -> Result<ImportExportJobView, ApiError> {
+        let (sender, content) = oneshot::channel();
+        let total_bytes = volumes.disks.iter().map(|(_, disk)| disk.size_bytes).sum();
+        let view = self.launch(job, total_bytes, |api, reporter| async move {
+            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &volumes.disks[0].0);
+            let result = async {
+                api.fill_volumes(&volumes, content, &mut journal, &reporter).await?;
+                reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
+                match product {
+                    Product::Vm(vm) => api.finish_vm_creation(vm.0, vm.1, &vm.2.nvram, &mut journal).await.map(drop),
+                    Product::Image(image) => Box::pin(api.add_image(image)).await.map(drop),
+                }
+            };
+            let result = Box::pin(result).await;
+            journal.close(&api.0, result).await
+        });
+        let view = view.await?;
+        self.0.content_streams.expect(view.id, sender);
+        Ok(view)
+    }
+
+    async fn fill_volumes(
+        &self,
+        volumes: &StreamedVolumes,
+        content: oneshot::Receiver<ContentStream>,
+        journal: &mut VmCreationJournal,
+        reporter: &TransferProgress,
+    ) -> Result<(), ApiError> {
+        let content = tokio::time::timeout(CONNECT_TIMEOUT, content).await.ok().and_then(Result::ok);
+        let (content, response) =
+            content.ok_or_else(|| ApiError::new(ErrorCode::UploadIncomplete, "the client sent no disks"))?;
+        let (mut stream, mut held) = (StreamReader::new(content), Vec::<(HeldIdleVolume, DiskDigest)>::new());
+        let progress = watch::Sender::new(ImageConvertProgress::default());
+        let writing = async {
+            for disk @ (_, StreamedDisk { size_bytes, serial }) in &volumes.disks {
+                let volume = self.new_volume(volumes.create(disk), journal).await?;
+                if let Some(serial) = serial.clone() {
+                    self.propose(VolumeCommand::SetSerial { volume, serial }.into()).await?;
+                }
+                wait_for_replicas(&self.0, volume).await?;
+                let data_max = self.writable_bytes(&volumes.pool_names).await?;
+                let mut hold = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+                let digest = receive_disk(&mut stream, (hold.disk(), *size_bytes), data_max, &progress).await;
+                held.push((hold, digest.as_ref().copied().unwrap_or_default()));
+                digest.map_err(stream_error)?;
+            }
+            Ok(())
+        };
+        let mut result = Box::pin(report_during(reporter, &progress, COPYING, writing)).await;
+        // The client may be gone.
+        let _ = response.send(result.clone());
+        progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
+        for (mut hold, digest) in held {
+            if result.is_ok() {
+                let verifying = verify_received(hold.disk(), digest, &progress);
+                result = report_during(reporter, &progress, COPYING, verifying).await.map_err(convert_error);
+            }
+            let released = hold.release(result.is_ok()).await.map_err(hold_error);
+            result = result.and(released);
+        }
+        result
+    }
+}
+
+/// The stream ended with the previous daemon.
+fn check_new(job: &PendingJob) -> Result<(), ApiError> {
+    match job {
+        PendingJob::New(_) => Ok(()),
+        PendingJob::Restarted(..) => {
+            Err(ApiError::new(ErrorCode::UploadIncomplete, "the daemon restarted during the import")
+                .todo("import it again"))
+        }
+    }
+}
+
+fn stream_error(error: DiskStreamError) -> ApiError {
+    match error {
+        DiskStreamError::Interrupted(_) => {
+            ApiError::new(ErrorCode::UploadIncomplete, error.to_string()).todo("import it again")
+        }
+        DiskStreamError::Malformed => ApiError::invalid(error.to_string()),
+        DiskStreamError::Volume(error) => convert_error(error),
+    }
+}

@@ -1,0 +1,61 @@
+//! One action on many VMs. Each VM gets the same checks as a request for it alone.
+
+use futures::{StreamExt as _, stream};
+use pollux_api::{ApiError, BULK_VMS_MAX, BulkAction, BulkResult, ErrorCode, VmAction};
+use pollux_http::{Changes as _, Cluster as _};
+use pollux_state::vm::DesiredVmState;
+
+use crate::{
+    api_helpers::DaemonApiService,
+    name_lookup::{find_node, find_vm},
+    vms::spec_conversions::tags_from_api,
+};
+
+/// VMs that are handled at once, so that their proposals share log entries.
+const CONCURRENCY: usize = 8;
+
+impl DaemonApiService {
+    pub(crate) async fn act_on_each(&self, request: BulkAction) -> Result<Vec<BulkResult>, ApiError> {
+        let (state, tags, mut names) = (self.state().await, tags_from_api(&request.tags), request.vms);
+        if tags.is_empty() == names.is_empty() {
+            return Err(ApiError::invalid("give either `tags` or `vms`"));
+        }
+        if !tags.is_empty() {
+            let tagged =
+                state.vms.values().filter(|vm| vm.spec.annotations().tags.is_superset(&tags) && !state.is_test_vm(vm));
+            names.extend(tagged.filter(|vm| crate::visibility::vm(vm)).map(|vm| vm.spec.name.clone()));
+        }
+        names.sort();
+        names.dedup();
+        if names.is_empty() {
+            let tags = Vec::from_iter(tags).join(" and ");
+            return Err(ApiError::new(ErrorCode::VmNotFound, format!("no VM has the tag {tags:.200}"))
+                .todo("see `pollux vm list`"));
+        }
+        if names.len() > BULK_VMS_MAX {
+            let message = format!("{} VMs match, and one request acts on at most {BULK_VMS_MAX}", names.len());
+            return Err(ApiError::new(ErrorCode::LimitExceeded, message).todo("add a tag to narrow it down"));
+        }
+        let results = stream::iter(names).map(|name| async {
+            let mut result = BulkResult { name, vm: None, operation: None, error: None };
+            result.error = Box::pin(self.act(request.action.clone(), &mut result)).await.err();
+            result
+        });
+        Ok(results.buffered(CONCURRENCY).collect().await)
+    }
+
+    async fn act(&self, action: VmAction, result: &mut BulkResult) -> Result<(), ApiError> {
+        let (state, name) = (self.applied(), result.name.as_str());
+        let vm = find_vm(&state, name)?;
+        match action {
+            VmAction::Start(request) => result.vm = Some(self.start_vm(name, request).await?),
+            VmAction::Stop(request) => result.vm = Some(self.stop_vm(name, request).await?),
+            VmAction::Restart(_) if vm.desired != DesiredVmState::Running => {}
+            VmAction::Restart(request) => result.vm = Some(self.restart_vm(name, request).await?),
+            VmAction::Set(request) => result.vm = Some(self.set_vm(name, *request).await?),
+            VmAction::Migrate(request) if find_node(&state, &request.to)?.id == vm.location() => {}
+            VmAction::Migrate(request) => result.operation = Some(self.migrate_vm(name, request).await?),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,177 @@
+//! `pollux image`: cloud images, ISOs and templates.
+
+use clap::{ArgGroup, Args, Subcommand};
+use pollux_api::{AddImage, ImageKind, ImageView};
+use pollux_display::vm::describe_nic_request;
+use pollux_provision::disk_upload::begin_image_import;
+
+use crate::{
+    CliContext,
+    confirm::confirm,
+    exit::CliError,
+    output::{age, bytes, list, mib, now_ms, show, table},
+    pool_selection::select_named_pools,
+    volume::send_and_follow,
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux image add debian-13 debian-13-genericcloud-amd64.qcow2
+  pollux vm create web --from debian-13 --nic br0 \\
+      --ssh-key ~/.ssh/id_ed25519.pub
+  pollux image add win2025 windows-server-2025.iso
+  pollux vm create dc1 --from win2025 --windows --nic br0
+  pollux image add golden --vm prepared        # a stopped VM becomes a template
+
+A VM gets a clone of the image, and does not depend on it afterwards. On XFS and btrfs the two share their data.";
+
+/// Image commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ImageSubcommand {
+    /// Add a disk image or an ISO, or turn a VM into a template.
+    Add(AddImageArgs),
+    /// List all images.
+    List,
+    /// Show one image.
+    Show {
+        /// Name of the image.
+        name: String,
+    },
+    /// Delete an image. The VMs that were made from it stay.
+    Delete {
+        /// Name of the image.
+        name: String,
+        /// Skip the confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Arguments of `image add`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("source").required(true).args(["file", "vm", "volume"])))]
+pub(crate) struct AddImageArgs {
+    /// Name of the new image.
+    name: String,
+    /// A disk image in any format of qemu-img, or an ISO; on this machine, or as ssh://HOST/PATH. It may be compressed.
+    #[arg(value_name = "FILE")]
+    file: Option<String>,
+    /// A stopped VM, which becomes a template and no longer exists.
+    #[arg(long, value_name = "VM")]
+    vm: Option<String>,
+    /// An unattached volume, which becomes read-only.
+    #[arg(long, value_name = "VOLUME")]
+    volume: Option<String>,
+    /// The volume holds an ISO.
+    #[arg(long, conflicts_with = "vm")]
+    iso: bool,
+    /// Take the file as a raw disk, whatever its content.
+    #[arg(long, requires = "file", value_name = "raw", value_parser = ["raw"])]
+    format: Option<String>,
+    /// Pool for a replica of the file; up to three [default: those with the most room on two nodes].
+    #[arg(long = "pool", value_name = "NODE:POOL", requires = "file")]
+    pools: Vec<String>,
+    /// Notes on the image.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    notes: String,
+    /// Turn the VM or volume into an image without a confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: ImageSubcommand) -> Result<(), CliError> {
+    let client = &context.client;
+    match verb {
+        ImageSubcommand::Add(AddImageArgs { name, file, vm, volume, iso, format, pools, notes, yes }) => {
+            if let Some((kind, source)) =
+                vm.as_ref().map(|vm| ("VM", vm)).or(volume.as_ref().map(|it| ("volume", it))).filter(|_| !yes)
+            {
+                confirm(
+                    &format!("The {kind} {source} will become a read-only image. This cannot be undone."),
+                    kind,
+                    source,
+                    "if you are sure",
+                )?;
+            }
+            let left = match &vm {
+                Some(vm) => client.volumes().await?.into_iter().filter(|it| it.vm.as_ref() == Some(vm)).collect(),
+                None => Vec::new(),
+            };
+            let request = AddImage { name: name.clone(), volume, iso, vm, notes, managed_by: String::new() };
+            if let Some(file) = file {
+                let pools = select_named_pools(client, &pools).await?;
+                let (job, disk) = begin_image_import(client, request, (&file, format.is_some()), pools).await?;
+                Box::pin(send_and_follow(client, job, &[Some(disk)])).await?;
+            } else {
+                client.add_image(&request).await?;
+            }
+            let text = |_: &_| {
+                format!("image {name} is added; create a VM from it with `pollux vm create NAME --from {name}`\n")
+            };
+            let image = client.image(&name).await?;
+            for volume in left.iter().map(|it| &it.name).filter(|volume| !image.volumes.contains(volume)) {
+                crate::output::note(&format!(
+                    "volume {volume} is not part of it; delete it with `pollux volume delete {volume}`"
+                ));
+            }
+            show(context.format, &image, text)
+        }
+        ImageSubcommand::List => show(context.format, &client.images().await?, |images| image_table(images, now_ms())),
+        ImageSubcommand::Show { name } => show(context.format, &client.image(&name).await?, details),
+        ImageSubcommand::Delete { name, yes } => {
+            client.image(&name).await?;
+            if !yes {
+                confirm(
+                    &format!("Image {name} will be deleted. This cannot be undone."),
+                    "image",
+                    &name,
+                    "if you are sure",
+                )?;
+            }
+            show(context.format, &client.delete_image(&name).await?, |_| format!("image {name} is deleted\n"))
+        }
+    }
+}
+
+fn kind(image: &ImageView) -> String {
+    match image.kind {
+        ImageKind::Disk => "disk",
+        ImageKind::Iso => "ISO",
+        ImageKind::Template => "template",
+    }
+    .to_owned()
+}
+
+fn image_table(images: &[ImageView], now: u64) -> String {
+    let rows = images.iter().map(|image| {
+        let note = image.notes.lines().next().unwrap_or_default().to_owned();
+        [
+            image.name.clone(),
+            kind(image),
+            bytes(image.size_bytes),
+            image.pools.len().to_string(),
+            age(now, image.created),
+            note,
+        ]
+    });
+    table(["NAME", "KIND", "SIZE", "POOLS", "AGE", "NOTES"], &[2, 3, 4], rows)
+}
+
+fn details(image: &ImageView) -> String {
+    let mut rows = vec![
+        ("name", image.name.clone()),
+        ("kind", kind(image)),
+        ("size", bytes(image.size_bytes)),
+        ("volumes", image.volumes.join(", ")),
+        ("pools", image.pools.join(", ")),
+    ];
+    if let Some(vm) = &image.template {
+        rows.extend([("memory", mib(vm.memory_mib())), ("vcpus", vm.vcpus().to_string())]);
+        rows.extend(vm.nics.iter().map(|nic| ("nic", describe_nic_request(nic))));
+    }
+    rows.extend(
+        [("managed by", image.managed_by.clone()), ("notes", image.notes.clone())]
+            .into_iter()
+            .filter(|(_, it)| !it.is_empty()),
+    );
+    list(rows)
+}

@@ -1,0 +1,116 @@
+//! `pollux sso`: sign-in to the web UI through an OpenID provider.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use pollux_api::{GrantGroupRole, RevokeGroupRole, SSO_CALLBACK_PATH, SecretText, SetOidcProvider, SingleSignOnView};
+use pollux_display::access::rights;
+
+use crate::{
+    CliContext,
+    exit::CliError,
+    output::{OutputFormat, list, note, show, table},
+    text_file_encoding::{read_password, read_small_file},
+    user::{RoleLimitArgs, UserRoleArg},
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux sso set https://id.example.org/realms/it --client-id pollux \\
+      --client-secret-file secret.txt
+  pollux sso grant vm-admins --role admin
+  pollux sso grant shop-team --role operator --tag shop --net br0,vlan=20
+
+At the provider, register https://HOST:7443/sso/callback for each address under which people open the web UI. Members of no group with a role cannot sign in. Keys keep working, also while the provider is down.";
+
+/// Commands for single sign-on.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SsoSubcommand {
+    /// Set the OpenID provider. Its users have to sign in again.
+    #[command(after_help = EXAMPLES)]
+    Set(ProviderArgs),
+    /// Give a role to the members of a group, or change it.
+    Grant {
+        /// The group, as the provider names it.
+        group: String,
+        /// Their role.
+        #[arg(long, value_enum)]
+        role: UserRoleArg,
+        #[command(flatten)]
+        limits: RoleLimitArgs,
+    },
+    /// Take the role from a group. The provider's users have to sign in again.
+    Revoke {
+        /// The group.
+        group: String,
+    },
+    /// Show the provider, and the roles of its groups.
+    Show,
+    /// Remove the provider and the roles of its groups, and sign its users out.
+    Disable,
+}
+
+/// Arguments of `sso set`.
+#[derive(Debug, Args)]
+pub(crate) struct ProviderArgs {
+    /// Its issuer URL, beginning with https://.
+    issuer: String,
+    /// The cluster's client ID at the provider.
+    #[arg(long, value_name = "ID")]
+    client_id: String,
+    /// File with the client secret. A public client has none.
+    #[arg(long, value_name = "FILE")]
+    client_secret_file: Option<PathBuf>,
+    /// PEM file with the provider's CA, if the hosts do not trust it.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// OAuth scopes besides openid [default: those of profile, email and groups that the provider offers].
+    #[arg(long, value_name = "SCOPE,...", value_delimiter = ',')]
+    scopes: Option<Vec<String>>,
+    /// The claim with the user's name [default: preferred_username].
+    #[arg(long, value_name = "CLAIM")]
+    username_claim: Option<String>,
+    /// The claim with the user's groups, such as `roles` or `realm_access.roles` [default: groups].
+    #[arg(long, value_name = "CLAIM")]
+    groups_claim: Option<String>,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: SsoSubcommand) -> Result<(), CliError> {
+    let client = &context.client;
+    let settings = match verb {
+        SsoSubcommand::Set(arguments) => client.set_provider(&arguments.into_request()?).await?,
+        SsoSubcommand::Grant { group, role, limits: RoleLimitArgs { tags, networks } } => {
+            client.grant_group_role(&GrantGroupRole { group, role: role.into(), tags, networks }).await?
+        }
+        SsoSubcommand::Revoke { group } => client.revoke_group_role(&RevokeGroupRole { group }).await?,
+        SsoSubcommand::Show => client.single_sign_on().await?,
+        SsoSubcommand::Disable => client.remove_provider().await?,
+    };
+    show(context.format, &settings, describe)?;
+    if context.format == OutputFormat::Table && settings.provider.is_some() && settings.groups.is_empty() {
+        note("\nNobody can sign in there yet: `pollux sso grant GROUP --role ROLE`");
+    }
+    Ok(())
+}
+
+impl ProviderArgs {
+    fn into_request(self) -> Result<SetOidcProvider, CliError> {
+        let Self { issuer, client_id, client_secret_file, ca_file, scopes, username_claim, groups_claim } = self;
+        let client_secret =
+            client_secret_file.map(|path| read_password(&path, "the client secret")).transpose()?.map(SecretText);
+        let ca_certificates = ca_file.map(|path| read_small_file(&path, "the CA certificate")).transpose()?;
+        Ok(SetOidcProvider { issuer, client_id, client_secret, ca_certificates, scopes, username_claim, groups_claim })
+    }
+}
+
+fn describe(settings: &SingleSignOnView) -> String {
+    let Some(provider) = &settings.provider else { return "single sign-on is disabled\n".into() };
+    let facts = list([
+        ("issuer", provider.issuer.clone()),
+        ("client ID", provider.client_id.clone()),
+        ("redirect URI", format!("https://HOST:PORT{SSO_CALLBACK_PATH}")),
+        ("scopes", format!("openid {}", provider.scopes.join(" "))),
+        ("claims", format!("{} and {}", provider.username_claim, provider.groups_claim)),
+    ]);
+    let groups = settings.groups.iter().map(|it| [it.group.clone(), rights(it.role, &it.tags, &it.networks)]);
+    if settings.groups.is_empty() { facts } else { format!("{facts}\n{}", table(["GROUP", "ROLE"], &[], groups)) }
+}

@@ -1,0 +1,241 @@
+//! `pollux vm import`: a whole VM from another hypervisor. This program reads the disks, and sends their data.
+
+mod translate;
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use clap::Args;
+use pollux_api::{CreateVm, Firmware, ImportMachine, StreamedDisk, size::memory_mib};
+use pollux_display::vm::describe_nic_request;
+use pollux_provision::disk_upload::{image_tool, source_error};
+use pollux_vm_source::{DiskSource, OpenDisk, VmSource};
+
+use super::{create::FirmwareKind, from_image::suggest_name, protect::ProtectionKind};
+use crate::{
+    CliContext,
+    exit::CliError,
+    output::{bytes, list, mib, note, show},
+    pool_selection::select_named_pools,
+    volume::send_and_follow,
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux vm import web.ova --net br0 --dry-run
+  pollux vm import ssh://root@esx1/vmfs/volumes/ds1/web/web.vmx \\
+      --net 'VM Network=br0,vlan=20' --protect restart --start
+  pollux vm import ssh://root@kvm1/etc/libvirt/qemu/db.xml --net default=br0
+  pollux vm import ssh://root@pve1/etc/pve/qemu-server/101.conf
+  pollux vm import dc1.vhdx --windows --firmware uefi --memory 8G --net br0
+
+Shut the VM down first. It keeps its MAC addresses and its UUID, so it is not started unless you add --start. Disks that were not virtio become SATA disks, and such NICs e1000e, so that the guest boots without new drivers.
+This machine needs qemu-img, and reads the files itself; POLLUX_SSH replaces the command `ssh`. If the import fails, or is interrupted before all data is sent, nothing is left behind.";
+
+/// Stands for the size of a disk that is compressed, until it is unpacked.
+const UNKNOWN_BYTES: u64 = 1 << 20;
+
+/// Arguments of `vm import`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ImportVmArgs {
+    /// An OVA, OVF or VMX file, a libvirt XML, a Proxmox .conf, or a disk image; on this machine, or as ssh://[USER@]HOST/PATH.
+    #[arg(value_name = "SOURCE")]
+    source: String,
+    /// Name of the new VM [default: from its old name].
+    #[arg(long)]
+    name: Option<String>,
+    /// The bridge for one of its networks, with options as for `vm create --nic`; repeatable. Without `NETWORK=`, for all
+    /// others. `none` drops the NIC [default: the bridge with the network's name].
+    #[arg(long = "net", value_name = "[NETWORK=]BRIDGE")]
+    networks: Vec<String>,
+    /// Read a disk from another file on the source's host, or leave it out with `skip`; repeatable. --dry-run numbers them.
+    #[arg(long = "disk", value_name = "NUMBER=FILE|skip", value_parser = disk_choice)]
+    disks: Vec<(usize, Option<PathBuf>)>,
+    /// The VM to import from an OVF that has several.
+    #[arg(long, value_name = "NAME")]
+    system: Option<String>,
+    /// Take a disk as raw, whatever its content. Of a described VM, only those not named .vmdk, .qcow2 and the like.
+    #[arg(long, value_name = "raw", value_parser = ["raw"])]
+    format: Option<String>,
+    /// The guest has virtio drivers, as most Linux guests do: give it virtio disks and NICs.
+    #[arg(long)]
+    virtio: bool,
+    /// Guest memory [default: as described; else 2G].
+    #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
+    memory: Option<u64>,
+    /// Number of vCPUs [default: as described; else 1].
+    #[arg(long, value_name = "COUNT")]
+    vcpus: Option<u32>,
+    /// Firmware [default: as described; else bios].
+    #[arg(long, value_enum, value_name = "FIRMWARE")]
+    firmware: Option<FirmwareKind>,
+    /// The guest is Windows, although the description does not say so.
+    #[arg(long)]
+    windows: bool,
+    /// Give it new MAC addresses and a new UUID, so that it can run beside the original.
+    #[arg(long)]
+    new_identity: bool,
+    /// Pool for a replica of each disk; up to three [default: those with the most room on two nodes].
+    #[arg(long = "pool", value_name = "NODE:POOL")]
+    pools: Vec<String>,
+    /// Node that runs it.
+    #[arg(long)]
+    node: Option<String>,
+    /// Protection against the loss of its host [default: none].
+    #[arg(long, value_enum, value_name = "KIND")]
+    protect: Option<ProtectionKind>,
+    /// A tag, in addition to its own; repeatable, or separated by commas.
+    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
+    tags: Vec<String>,
+    /// Start it afterwards.
+    #[arg(long)]
+    start: bool,
+    /// Check the source and the cluster, and show the VM, but copy nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn disk_choice(text: &str) -> Result<(usize, Option<PathBuf>), CliError> {
+    let parsed = text.split_once('=').and_then(|(number, file)| Some((number.trim().parse().ok()?, file)));
+    let (number, file) = parsed
+        .filter(|(_, file)| !file.is_empty())
+        .ok_or_else(|| CliError::usage("write it as 2=/path/to/disk.vmdk, or 2=skip"))?;
+    Ok((number, Some(file).filter(|file| !file.eq_ignore_ascii_case("skip")).map(PathBuf::from)))
+}
+
+/// A disk of the source, as far as it is open.
+enum Disk {
+    Blank,
+    Compressed(DiskSource),
+    Open(OpenDisk),
+}
+
+pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    let source = VmSource::open(image_tool(), &verb.source, verb.system.clone()).await.map_err(source_error)?;
+    let bridges: BTreeSet<_> = client.nodes().await?.into_iter().flat_map(|node| node.bridges).collect();
+    let translated = translate::translate(&source, &verb, &bridges)?;
+    let mut request = ImportMachine {
+        vm: translated.vm,
+        uuid: translated.uuid,
+        disks: Vec::new(),
+        pools: select_named_pools(client, &verb.pools).await?,
+        source: verb.source.clone(),
+    };
+    let mut warnings = translated.warnings;
+    match source.check_stopped().await.map_err(source_error) {
+        Err(running) if verb.dry_run => warnings.push(running.message),
+        checked => checked?,
+    }
+    let (mut disks, mut rows) = (Vec::new(), Vec::new());
+    for (index, replacement, serial) in translated.disks {
+        let (found, described) =
+            (source.find_disk(index, replacement, verb.format.is_some()).await, &source.vm.disks[index]);
+        let found = found.map_err(source_error)?;
+        let path = found.as_ref().map_or_else(|| "blank".to_owned(), |disk| disk.path().display().to_string());
+        let (disk, size) = match found {
+            None => (Disk::Blank, described.size.map(|size| size.next_multiple_of(512))),
+            Some(disk) if disk.is_compressed => (Disk::Compressed(disk), None),
+            Some(disk) => disk
+                .open()
+                .await
+                .map(|disk| (Some(disk.image.size()), disk))
+                .map(|(size, disk)| (Disk::Open(disk), size))
+                .map_err(source_error)?,
+        };
+        let bus = if disks.len() < request.vm.sata_disks.into() { "SATA" } else { "virtio" };
+        rows.push((
+            "disk",
+            format!("{}: {}, {bus}, {path}", index + 1, size.map_or_else(|| "compressed".to_owned(), bytes)),
+        ));
+        request.disks.push(StreamedDisk { size_bytes: size.unwrap_or(UNKNOWN_BYTES), serial });
+        disks.push(disk);
+    }
+    note(printable(&summary(&request, rows)).trim_end());
+    warnings.iter().for_each(|warning| note(&printable(warning)));
+    let plan = match client.plan_machine_import(&request).await {
+        Ok(plan) => plan,
+        Err(error) => return Err(suggest_name(client, &request.vm, &request.pools, error).await),
+    };
+    if verb.dry_run {
+        return show(context.format, &plan, |plan| {
+            format!("VM {} would be created on {}. Dry run: nothing was changed.\n", plan.spec.name, plan.node)
+        });
+    }
+
+    let mut open = Vec::new();
+    for (disk, streamed) in disks.into_iter().zip(&mut request.disks) {
+        let disk = match disk {
+            Disk::Blank => None,
+            Disk::Open(disk) => Some(disk),
+            Disk::Compressed(disk) => {
+                note(&printable(&format!("unpacking {}", disk.path().display())));
+                Some(disk.open().await.map_err(source_error)?)
+            }
+        };
+        if let Some(disk) = &disk {
+            streamed.size_bytes = disk.image.size();
+            disk.verify().await.map_err(source_error)?;
+        }
+        open.push(disk);
+    }
+    Box::pin(send_and_follow(client, client.import_machine(&request).await?, &open)).await?;
+    show(context.format, &client.vm(&request.vm.name).await?, |vm| {
+        let (name, home) = (&vm.name, &vm.home);
+        if verb.start {
+            format!("VM {name} is imported and will run on {home}; watch it with `pollux vm screen {name}`\n")
+        } else {
+            format!("VM {name} is imported; make sure that the original stays off, then run `pollux vm start {name}`\n")
+        }
+    })
+}
+
+/// Descriptions are untrusted, and must not control the terminal.
+fn printable(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
+}
+
+fn firmware(uefi: bool, secure_boot: bool) -> &'static str {
+    match (uefi, secure_boot) {
+        (false, _) => "BIOS",
+        (true, false) => "UEFI",
+        (true, true) => "UEFI with Secure Boot",
+    }
+}
+
+fn summary(ImportMachine { vm, uuid, .. }: &ImportMachine, disks: Vec<(&'static str, String)>) -> String {
+    let mut rows = vec![
+        ("name", vm.name.clone()),
+        ("vcpus", vm.vcpus().to_string()),
+        ("memory", mib(vm.memory_mib())),
+        ("firmware", firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()).to_owned()),
+    ];
+    rows.extend(vm.windows.then(|| ("guest", "Windows".to_owned())));
+    rows.extend(uuid.clone().map(|uuid| ("uuid", uuid)));
+    list(rows.into_iter().chain(disks).chain(vm.nics.iter().map(|nic| ("nic", describe_nic_request(nic)))))
+}
+
+/// Names the settings of an OVA that `vm create --image` does not give to `vm`.
+pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
+    // The daemon reports a file that is invalid, and refuses one that is compressed.
+    let is_ova = path.to_ascii_lowercase().ends_with(".ova");
+    let Some(VmSource { vm: ova, is_described: true, .. }) =
+        (if is_ova { VmSource::open(image_tool(), path, None).await.ok() } else { None })
+    else {
+        return;
+    };
+    let described = firmware(ova.uefi, ova.secure_boot);
+    let all = [
+        (described != firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot())).then(|| described.to_owned()),
+        ova.vcpus.filter(|vcpus| *vcpus != vm.vcpus()).map(|vcpus| format!("{vcpus} vCPUs")),
+        ova.memory_mib.filter(|memory| *memory != vm.memory_mib()).map(|memory| format!("{} of memory", mib(memory))),
+        (!ova.nics.is_empty()).then(|| "its NICs".to_owned()),
+        (vm.sata_disks == 0 && ova.disks.iter().any(|disk| !disk.bus.implies_virtio_blk(ova.windows)))
+            .then(|| "a disk that is not virtio".to_owned()),
+    ];
+    let ignored: Vec<_> = all.into_iter().flatten().collect();
+    if !ignored.is_empty() {
+        note(&format!(
+            "--image takes only the disk, and ignores what the OVA asks for: {}. `pollux vm import` keeps that.",
+            ignored.join(", ")
+        ));
+    }
+}

@@ -1,0 +1,230 @@
+//! Turns the description of a foreign VM, and the user's flags, into the definition of a new one.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use pollux_api::{CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, NicModel, vm_file::VmSpecFile};
+use pollux_state::{
+    annotations::is_tag_character,
+    limits::{NAME_MAX, NOTES_MAX},
+};
+use pollux_vm_source::{
+    VmSource,
+    description::{SourceNic, SourceVm},
+};
+
+use super::ImportVmArgs;
+use crate::{exit::CliError, vm::nic_arg};
+
+/// The longest name that leaves room for the suffixes of the VM's volumes.
+const VM_NAME_MAX: usize = NAME_MAX - "-firmware".len();
+/// The longest serial number of a disk.
+const SERIAL_MAX: usize = 20;
+const WINDOWS_ON_SATA: &str = "before you migrate it or use lockstep, run `powercfg /change disk-timeout-ac 0` in Windows: QEMU cannot move a SATA controller whose disks sleep";
+
+pub(super) struct Translated {
+    pub(super) vm: CreateVm,
+    pub(super) uuid: Option<String>,
+    /// The disks to import: the index in the description, another file for it, and the serial number.
+    pub(super) disks: Vec<(usize, Option<PathBuf>, Option<String>)>,
+    pub(super) warnings: Vec<String>,
+}
+
+pub(super) fn translate(
+    source: &VmSource,
+    flags: &ImportVmArgs,
+    bridges: &BTreeSet<String>,
+) -> Result<Translated, CliError> {
+    let old = &source.vm;
+    let mut lost = old.unsupported.clone();
+    if let Some((number, _)) = flags.disks.iter().find(|(number, _)| !(1..=old.disks.len()).contains(number)) {
+        return Err(CliError::usage(format!("--disk {number}: the VM has {} disks, counted from 1", old.disks.len())));
+    }
+    let windows = old.windows || flags.windows;
+    let (mut disks, mut sata_disks) = (Vec::new(), 0);
+    for (index, disk) in old.disks.iter().enumerate() {
+        let choice = flags.disks.iter().rfind(|(number, _)| *number == index + 1).map(|(_, file)| file.clone());
+        if choice == Some(None) {
+            continue;
+        }
+        let is_valid = |serial: &String| {
+            serial.len() <= SERIAL_MAX && serial.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
+        };
+        lost.extend(
+            disk.serial
+                .iter()
+                .filter(|serial| !is_valid(serial))
+                .map(|_| format!("the serial number of {}", disk.slot)),
+        );
+        disks.push((index, choice.flatten(), disk.serial.clone().filter(is_valid)));
+        if !disk.bus.implies_virtio_blk(windows) && !flags.virtio {
+            sata_disks = u8::try_from(disks.len()).unwrap_or(u8::MAX);
+        }
+    }
+    let uefi = flags.firmware.map_or(old.uefi, |it| Firmware::from(it) == Firmware::Uefi);
+    if old.uefi {
+        lost.push("its UEFI variables; the firmware looks for the boot loaders of common systems".to_owned());
+    }
+    if old.tpm {
+        lost.push("the content of its TPM; suspend BitLocker first, or have the recovery key ready".to_owned());
+    }
+    let mut notes = old.notes.replace(|letter: char| letter.is_control() && letter != '\n', "");
+    if notes.len() > NOTES_MAX {
+        notes.truncate(notes.floor_char_boundary(NOTES_MAX));
+        lost.push(format!("its notes beyond {NOTES_MAX} bytes"));
+    }
+    let vm = CreateVm {
+        name: flags.name.clone().map_or_else(|| vm_name(&old.name), Ok)?,
+        memory_mib: Some(flags.memory.or(old.memory_mib).unwrap_or(INSTALL_MEMORY_MIB_DEFAULT)),
+        vcpus: flags.vcpus.or(old.vcpus),
+        nics: nics(source, flags, bridges)?,
+        screen: true,
+        firmware: if uefi { Firmware::Uefi } else { Firmware::SeaBios },
+        secure_boot: Some(uefi && old.secure_boot),
+        tpm: Some(old.tpm),
+        windows,
+        sata_disks,
+        start: flags.start,
+        protection: flags.protect.map(Into::into).unwrap_or_default(),
+        node: flags.node.clone(),
+        tags: old
+            .tags
+            .iter()
+            .map(|tag| slug(tag, is_tag_character, NAME_MAX))
+            .filter(|tag| !tag.is_empty())
+            .chain(flags.tags.clone())
+            .collect(),
+        notes,
+        ..VmSpecFile::default().into()
+    };
+    let mut warnings: Vec<_> = lost.into_iter().map(|what| format!("not carried over: {what}")).collect();
+    for file in flags.disks.iter().filter_map(|(_, file)| file.as_ref()) {
+        warnings.push(format!("make sure that no VM writes to {} during the import", file.display()));
+    }
+    for mtu in vm.nics.iter().filter(|nic| nic.model == Some(NicModel::E1000e)).filter_map(|nic| nic.mtu) {
+        warnings.push(format!("an e1000e NIC cannot tell the guest its MTU; set {mtu} in the guest"));
+    }
+    if windows && sata_disks > 0 {
+        warnings.push(WINDOWS_ON_SATA.to_owned());
+    }
+    Ok(Translated { vm, uuid: old.uuid.clone().filter(|_| !flags.new_identity), disks, warnings })
+}
+
+/// The text in lower case, with one dash for each run of other characters.
+fn slug(text: &str, is_allowed: fn(char) -> bool, max: usize) -> String {
+    let words = text
+        .to_lowercase()
+        .split(|letter| !is_allowed(letter))
+        .filter(|it| !it.is_empty())
+        .collect::<Vec<_>>()
+        .join("-");
+    let words = words.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric());
+    words[..words.len().min(max)].trim_end_matches('-').to_owned()
+}
+
+fn vm_name(old: &str) -> Result<String, CliError> {
+    let prefix =
+        if old.trim_start_matches(|it: char| !it.is_ascii_alphanumeric()).starts_with(|it: char| it.is_ascii_digit()) {
+            "vm-"
+        } else {
+            ""
+        };
+    let name = slug(&format!("{prefix}{old}"), |letter| letter.is_ascii_alphanumeric(), VM_NAME_MAX);
+    if name.is_empty() {
+        return Err(
+            CliError::usage(format!("the VM's name {old:?} has no Latin letters")).todo("give it one with --name")
+        );
+    }
+    Ok(name)
+}
+
+fn nics(source: &VmSource, flags: &ImportVmArgs, bridges: &BTreeSet<String>) -> Result<Vec<CreateNic>, CliError> {
+    // A disk image has no description, so each --net is a NIC.
+    let unnamed = |target: &String| (SourceNic::default(), Some(target.clone()));
+    let pairs = if source.is_described {
+        targets(&source.vm, &flags.networks)?
+    } else {
+        flags.networks.iter().map(unnamed).collect()
+    };
+    let mut nics = Vec::new();
+    for (old, target) in pairs {
+        let new = match target {
+            Some(target) if target.eq_ignore_ascii_case("none") => continue,
+            Some(target) => nic_arg::nic(&target).map_err(|error| error.context("--net"))?,
+            None if bridges.contains(&old.network) => CreateNic { bridge: old.network.clone(), ..CreateNic::default() },
+            None => {
+                let known = bridges.iter().take(8).cloned().collect::<Vec<_>>().join(", ");
+                return Err(CliError::usage(format!(
+                    "the VM has a NIC on the network {:?}, and no host has a bridge of that name",
+                    old.network
+                ))
+                .todo(format!(
+                    "map it with --net NETWORK=BRIDGE, or all networks with --net BRIDGE; the hosts have: {known}"
+                )));
+            }
+        };
+        let keeps_vlans = new.vlan.is_none() && new.trunk.is_none();
+        nics.push(CreateNic {
+            mac: new.mac.or(old.mac.filter(|_| !flags.new_identity)),
+            mtu: new.mtu.or(old.mtu),
+            vlan: new.vlan.or(old.vlan.filter(|_| keeps_vlans)),
+            trunk: new.trunk.or(old.trunk.filter(|_| keeps_vlans)),
+            model: new.model.or((!old.virtio && !flags.virtio).then_some(NicModel::E1000e)),
+            bridge: new.bridge,
+        });
+    }
+    Ok(nics)
+}
+
+/// Each NIC, with the text after `NETWORK=` of the --net that applies to it. The name of a network may contain anything.
+fn targets(vm: &SourceVm, flags: &[String]) -> Result<Vec<(SourceNic, Option<String>)>, CliError> {
+    let target_of = |nic: &SourceNic, flag: &String| {
+        let (network, rest) = flag.split_at_checked(nic.network.len())?;
+        rest.strip_prefix('=').filter(|_| network.eq_ignore_ascii_case(&nic.network)).map(str::to_owned)
+    };
+    let mut others = None;
+    for flag in flags.iter().filter(|flag| vm.nics.iter().all(|nic| target_of(nic, flag).is_none())) {
+        if flag.split(',').next().is_some_and(|first| first.contains('=')) {
+            let networks: BTreeSet<_> = vm.nics.iter().map(|nic| &nic.network).collect();
+            return Err(CliError::usage(format!("--net {flag}: the VM has no such network; it has {networks:?}")));
+        }
+        others = Some(flag.clone());
+    }
+    Ok(vm
+        .nics
+        .iter()
+        .map(|nic| (nic.clone(), flags.iter().find_map(|flag| target_of(nic, flag)).or(others.clone())))
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_names_become_valid_ones() {
+        let names = ["Web Server (Prod)", "2019_DC.example.com", "größe", "a-very-long-name-of-a-virtual--machine"];
+        assert_eq!(
+            names.map(|name| vm_name(name).unwrap()),
+            ["web-server-prod", "vm-2019-dc-example-com", "gr-e", "a-very-long-name-of-a-virtual-m"]
+        );
+        assert!(vm_name("сервер").unwrap_err().todo.contains("--name"));
+    }
+
+    #[test]
+    fn networks_are_mapped_by_name_or_by_default() {
+        let nic = |network: &str| SourceNic { network: network.into(), ..SourceNic::default() };
+        let mut vm = SourceVm::default();
+        vm.nics = vec![nic("VM Network"), nic("vlan=20, DMZ"), nic("other")];
+        let mapped = |flags: &[&str]| {
+            let flags: Vec<_> = flags.iter().map(|flag| (*flag).to_owned()).collect();
+            targets(&vm, &flags)
+                .map(|pairs| pairs.into_iter().map(|(_, target)| target.unwrap_or_default()).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            mapped(&["br9,vlan=5", "vm network=br0", "vlan=20, DMZ=br1,vlan=20"]).unwrap(),
+            ["br0", "br1,vlan=20", "br9,vlan=5"]
+        );
+        assert_eq!(mapped(&["other=none"]).unwrap(), ["", "", "none"]);
+        assert!(mapped(&["VM Netwrok=br0"]).unwrap_err().message.contains("\"VM Network\""));
+    }
+}

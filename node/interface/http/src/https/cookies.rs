@@ -1,0 +1,41 @@
+//! The web UI's cookies. Browsers let only this host set cookies with such names, and send them over TLS only.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName, header};
+use pollux_api::ApiError;
+use pollux_auth::ApiKeySecret;
+
+/// A cookie whose value is a secret.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SecretCookie {
+    name: &'static str,
+    same_site: &'static str,
+}
+
+pub(super) const SESSION_COOKIE: SecretCookie = SecretCookie { name: "__Host-pollux", same_site: "Strict" };
+/// An attempt to sign in at the OpenID provider. The browser must send it when it returns from there.
+pub(super) const ATTEMPT_COOKIE: SecretCookie = SecretCookie { name: "__Host-pollux-sso", same_site: "Lax" };
+
+impl SecretCookie {
+    pub(super) fn read(self, headers: &HeaderMap) -> Option<ApiKeySecret> {
+        let mut pairs =
+            headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
+        pairs
+            .find_map(|pair| str::from_utf8(pair).ok()?.trim().strip_prefix(self.name)?.strip_prefix('='))?
+            .parse()
+            .ok()
+    }
+
+    pub(super) fn set(self, value: &str, lifetime: Duration) -> (HeaderName, String) {
+        let (Self { name, same_site }, seconds) = (self, lifetime.as_secs());
+        (
+            header::SET_COOKIE,
+            format!("{name}={value}; Max-Age={seconds}; Path=/; Secure; HttpOnly; SameSite={same_site}"),
+        )
+    }
+}
+
+pub(super) fn new_secret() -> Result<ApiKeySecret, ApiError> {
+    ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))
+}

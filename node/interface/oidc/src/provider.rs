@@ -1,0 +1,185 @@
+//! Discovery, and the two steps of the authorization code flow.
+
+use std::collections::HashMap;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use url::{Url, form_urlencoded};
+
+use crate::{
+    Claims, OidcError,
+    https_client::{HttpsClient, refused},
+    id_token::{self, Expected},
+};
+
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+
+/// A provider, and the client's registration there.
+#[derive(Clone, Copy)]
+#[expect(missing_debug_implementations, reason = "it has a secret")]
+pub struct ProviderSettings<'a> {
+    /// Its issuer URL, or the address of its discovery document.
+    pub issuer: &'a str,
+    /// The client's ID.
+    pub client_id: &'a str,
+    /// `None` for a public client.
+    pub client_secret: Option<&'a str>,
+    /// PEM certificates of its CA. Empty: those that the host trusts.
+    pub ca_certificates: &'a str,
+}
+
+/// One browser's attempt to sign in.
+#[derive(Clone, Copy)]
+#[expect(missing_debug_implementations, reason = "it has a secret")]
+pub struct Attempt<'a> {
+    /// A random text that only this browser has. The state, the nonce and the PKCE verifier are derived from it.
+    pub secret: &'a str,
+    /// The address to which the provider sends the browser back.
+    pub callback: &'a str,
+}
+
+impl Attempt<'_> {
+    fn derive(self, purpose: &str) -> String {
+        hash(&format!("{purpose} {}", self.secret))
+    }
+}
+
+fn hash(text: &str) -> String {
+    URL_SAFE_NO_PAD.encode(digest(&SHA256, text.as_bytes()))
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: String,
+    jwks_uri: String,
+    userinfo_endpoint: Option<String>,
+    #[serde(default)]
+    scopes_supported: Vec<String>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct Tokens {
+    id_token: String,
+    access_token: String,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<Value>,
+}
+
+/// A provider that has responded.
+#[expect(missing_debug_implementations, reason = "it has a secret")]
+pub struct Provider<'a> {
+    settings: ProviderSettings<'a>,
+    client: HttpsClient,
+    metadata: Metadata,
+}
+
+impl<'a> Provider<'a> {
+    /// Reads the provider's discovery document.
+    ///
+    /// # Errors
+    /// If it is unreachable, or belongs to another issuer.
+    pub fn discover(settings: ProviderSettings<'a>) -> Result<Self, OidcError> {
+        let issuer = settings.issuer.trim_end_matches(DISCOVERY_PATH).trim_end_matches('/');
+        https_url(issuer)?;
+        let client = HttpsClient::new(settings.ca_certificates)?;
+        let metadata: Metadata = client.get(&format!("{issuer}{DISCOVERY_PATH}"), None)?;
+        if metadata.issuer.trim_end_matches('/') != issuer {
+            return Err(OidcError::OtherIssuer(metadata.issuer));
+        }
+        Ok(Self { settings, client, metadata })
+    }
+
+    /// The issuer, as the provider spells it.
+    #[must_use]
+    pub fn issuer(&self) -> &str {
+        &self.metadata.issuer
+    }
+
+    /// True if the provider lists this OAuth scope.
+    #[must_use]
+    pub fn offers_scope(&self, scope: &str) -> bool {
+        self.metadata.scopes_supported.iter().any(|offered| offered == scope)
+    }
+
+    /// The page at which the user signs in. `scopes` are requested besides `openid`.
+    ///
+    /// # Errors
+    /// If that page does not use TLS.
+    pub fn sign_in_address(&self, attempt: Attempt<'_>, scopes: &str) -> Result<String, OidcError> {
+        let mut url = https_url(&self.metadata.authorization_endpoint)?;
+        url.query_pairs_mut().extend_pairs([
+            ("response_type", "code"),
+            ("client_id", self.settings.client_id),
+            ("redirect_uri", attempt.callback),
+            ("scope", format!("openid {scopes}").trim_end()),
+            ("state", &attempt.derive("state")),
+            ("nonce", &attempt.derive("nonce")),
+            ("code_challenge", &hash(&attempt.derive("verifier"))),
+            ("code_challenge_method", "S256"),
+        ]);
+        Ok(url.into())
+    }
+
+    /// The user whom the provider has sent back with this query. If the ID token lacks one of the `wanted` claims, the
+    /// UserInfo endpoint is asked for them.
+    ///
+    /// # Errors
+    /// If nobody has signed in during this attempt.
+    pub fn finish(&self, attempt: Attempt<'_>, query: &str, wanted: &[&str]) -> Result<Claims, OidcError> {
+        let query: HashMap<_, _> = form_urlencoded::parse(query.as_bytes()).collect();
+        let parameter = |name: &str| query.get(name).map(AsRef::as_ref);
+        if parameter("state") != Some(attempt.derive("state").as_str()) {
+            return Err(OidcError::OtherAttempt);
+        }
+        let missing = || refused(parameter("error").unwrap_or("it has sent no code"), parameter("error_description"));
+        let tokens = self.redeem(attempt, parameter("code").ok_or_else(missing)?)?;
+        let KeySet { keys } = self.client.get(&self.metadata.jwks_uri, None)?;
+        let expected =
+            Expected { issuer: self.issuer(), client_id: self.settings.client_id, nonce: &attempt.derive("nonce") };
+        let claims = id_token::validate(&tokens.id_token, keys, expected)?;
+        let is_complete = wanted.iter().all(|claim| claims.get(claim).is_some());
+        let Some(url) = self.metadata.userinfo_endpoint.as_ref().filter(|_| !is_complete) else { return Ok(claims) };
+        let mut all: Map<String, Value> = self.client.get(url, Some(&format!("Bearer {}", tokens.access_token)))?;
+        if all.get("sub") != claims.get("sub") {
+            return Err(OidcError::BadResponse { url: url.clone(), why: "it describes another user".into() });
+        }
+        all.extend(claims.0);
+        Ok(Claims(all))
+    }
+
+    fn redeem(&self, attempt: Attempt<'_>, code: &str) -> Result<Tokens, OidcError> {
+        let (ProviderSettings { client_id, client_secret, .. }, verifier) = (self.settings, attempt.derive("verifier"));
+        let mut form = vec![
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", attempt.callback),
+            ("code_verifier", &verifier),
+        ];
+        let methods = self.metadata.token_endpoint_auth_methods_supported.as_ref();
+        let takes_basic = methods.is_none_or(|all| all.iter().any(|method| method == "client_secret_basic"));
+        let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+        let basic = client_secret.filter(|_| takes_basic);
+        let basic = basic
+            .map(|secret| format!("Basic {}", STANDARD.encode(format!("{}:{}", encoded(client_id), encoded(secret)))));
+        if basic.is_none() {
+            form.push(("client_id", client_id));
+            form.extend(client_secret.map(|secret| ("client_secret", secret)));
+        }
+        self.client.post(&self.metadata.token_endpoint, basic.as_deref(), form)
+    }
+}
+
+fn https_url(text: &str) -> Result<Url, OidcError> {
+    Url::parse(text).ok().filter(|url| url.scheme() == "https").ok_or_else(|| OidcError::NotHttps(text.to_owned()))
+}

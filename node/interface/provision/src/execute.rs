@@ -1,0 +1,179 @@
+//! Carries out a plan.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures::{StreamExt as _, stream};
+use pollux_api::{
+    AddImage, ApiError, AttachVolume, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode, GrowVolume,
+    PoolView, SetBackupJob, SetVm, StartVm, StopVm, VmOwnershipPhaseView,
+};
+use pollux_http::client::ApiClient;
+use tokio::time::Instant;
+
+use crate::{
+    disk_upload::{begin_image_import, send_disks, wait_for_job},
+    resources::{Site, VmResource},
+    step::{Action, Request, ResourceKind, Step, check_admin},
+    vm_plan::rights,
+};
+
+/// Steps in flight. A node runs no more imports than this.
+const CONCURRENCY: usize = 4;
+/// Time for a guest to shut down.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Carries out the steps, and records the result in each. After a failure, only the steps that cannot depend on it go on.
+/// `report` is called for each step that has ended.
+pub async fn execute(client: &ApiClient, site: &Site, steps: &mut [Step], report: impl Fn(&Step) + Sync) {
+    let is_new_vm = |step: &Step| (step.kind, step.action) == (ResourceKind::Vm, Action::Create);
+    let mut missing: BTreeSet<String> =
+        steps.iter().filter(|step| is_new_vm(step)).map(|step| step.name.clone()).collect();
+    let has_rules = |step: &Step| is_new_vm(step) && site.vms[&step.name].related_vms().next().is_some();
+    // New VMs come before the rules about them. Those with rules are placed one by one, so that each sees the others.
+    let phase = |step: &Step| match step.action {
+        Action::Delete => (1, 3 - step.kind as u8, 0),
+        Action::Create => (0, step.kind as u8, u8::from(has_rules(step))),
+        Action::Update => (0, step.kind as u8, 2),
+    };
+    steps.sort_by_key(phase);
+    let mut incomplete = Vec::new();
+    for group in steps.chunk_by_mut(|one, next| phase(one) == phase(next) && !has_rules(one)) {
+        let waiting = &missing;
+        let running: Vec<_> = group
+            .iter_mut()
+            .map(|step| async {
+                step.error = Box::pin(run(client, site, step, waiting)).await.err();
+                step.done = step.error.is_none();
+                report(step);
+            })
+            .collect();
+        stream::iter(running).buffer_unordered(CONCURRENCY).collect::<()>().await;
+        for step in group.iter().filter(|step| is_new_vm(step) && step.done) {
+            missing.remove(&step.name);
+        }
+        let has_failed = group.iter().any(|step| !step.done);
+        incomplete.extend(group.iter_mut().filter(|step| has_rules(step) && step.done));
+        if has_failed {
+            return;
+        }
+    }
+    for step in incomplete {
+        let placement = CreateVm::from(site.vms[&step.name].settings.clone()).placement;
+        step.error = client.set_vm(&step.name, &SetVm { placement: Some(placement), ..SetVm::default() }).await.err();
+        step.error.iter().for_each(|_| report(step));
+    }
+}
+
+async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSet<String>) -> Result<(), ApiError> {
+    let (name, managed_by) = (step.name.clone(), site.name.clone());
+    match (step.action, step.kind) {
+        (Action::Create, ResourceKind::Image) => {
+            let image = &site.images[&name];
+            let request = AddImage { name, notes: image.notes.clone(), managed_by, ..AddImage::default() };
+            let (job, disk) = begin_image_import(client, request, (&image.file, false), image.pools.clone()).await?;
+            send_disks(client, job.id, &[Some(disk)], wait_for_job(client, job.id)).await
+        }
+        (Action::Create, ResourceKind::Volume) => {
+            let volume = &site.volumes[&name];
+            let pools =
+                if volume.pools.is_empty() { default_pools(&client.pools().await?) } else { volume.pools.clone() };
+            let size_bytes = volume.size_bytes.next_multiple_of(512);
+            client.create_volume(&CreateVolume { name, size_bytes, pools, managed_by }).await.map(drop)
+        }
+        (Action::Create, ResourceKind::Vm) => {
+            let resource = &site.vms[&name];
+            create_vm(client, resource, resource.to_create(site, &name, |other| !missing_vms.contains(other))).await
+        }
+        (Action::Create, ResourceKind::BackupJob) => {
+            let settings = SetBackupJob { managed_by: Some(managed_by), ..site.backup_jobs[&name].clone() };
+            client.create_backup_job(&CreateBackupJob { name, settings }).await.map(drop)
+        }
+        (Action::Update, _) => {
+            for request in &step.requests {
+                Box::pin(send(client, &name, request)).await?;
+            }
+            Ok(())
+        }
+        (Action::Delete, ResourceKind::Image) => client.delete_image(&name).await.map(drop),
+        (Action::Delete, ResourceKind::Volume) => delete_volume(client, &name, false).await,
+        (Action::Delete, ResourceKind::Vm) => delete_vm(client, &name, false).await,
+        (Action::Delete, ResourceKind::BackupJob) => client.delete_backup_job(&name).await.map(drop),
+    }
+}
+
+async fn create_vm(client: &ApiClient, resource: &VmResource, vm: CreateVm) -> Result<(), ApiError> {
+    match &resource.from {
+        Some(image) => client.vm_from_image(image, &resource.to_clone(vm, &client.image(image).await?)).await.map(drop),
+        None => client.create_vm(&vm).await.map(drop),
+    }
+}
+
+async fn send(client: &ApiClient, name: &str, request: &Request) -> Result<(), ApiError> {
+    match request {
+        Request::Apply(request) => client.apply_vm(name, request).await.map(drop),
+        Request::Attach(volume) => {
+            client.attach_volume(volume, &AttachVolume { vm: name.to_owned(), boot: false }).await.map(drop)
+        }
+        Request::Detach(volume) => client.detach_volume(volume).await.map(drop),
+        Request::Grow(volume, size_bytes) => {
+            client.grow_volume(volume, &GrowVolume { size_bytes: *size_bytes }).await.map(drop)
+        }
+        Request::Power(on) => set_power(client, name, *on, false).await,
+        Request::SetJob(settings) => client.set_backup_job(name, settings).await.map(drop),
+    }
+}
+
+/// Starts a VM, or stops it and waits until it is off. `force` cuts its power.
+///
+/// # Errors
+/// The cluster refuses, or the guest does not shut down in time.
+pub async fn set_power(client: &ApiClient, name: &str, on: bool, force: bool) -> Result<(), ApiError> {
+    if on {
+        return client.start_vm(name, &StartVm::default()).await.map(drop);
+    }
+    let (mut vm, mut seen) = (client.stop_vm(name, &StopVm { force }).await?, None);
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while vm.phase != VmOwnershipPhaseView::Stopped {
+        let left = deadline.checked_duration_since(Instant::now()).ok_or_else(|| {
+            ApiError::new(
+                ErrorCode::Timeout,
+                format!("VM {name} has not shut down within {} s", STOP_TIMEOUT.as_secs()),
+            )
+            .vm(name)
+            .todo(format!("wait for it, or run `pollux vm stop {name} --force`; then try again"))
+        })?;
+        let now = client.vm_after(name, seen.as_ref(), left).await?;
+        (vm, seen) = (now.view.clone(), Some(now));
+    }
+    Ok(())
+}
+
+/// Stops and deletes a VM, but not its volumes. It can be undeleted for a day.
+///
+/// # Errors
+/// As [`set_power`].
+pub async fn delete_vm(client: &ApiClient, name: &str, force: bool) -> Result<(), ApiError> {
+    // An operator may stop it, but not delete it.
+    check_admin(rights(client).await?.0)?;
+    set_power(client, name, false, force).await?;
+    client.delete_vm(name).await.map(drop)
+}
+
+/// Deletes a volume. It can be undeleted for a day. `detach` takes it from its VM first.
+///
+/// # Errors
+/// The cluster refuses.
+pub async fn delete_volume(client: &ApiClient, name: &str, detach: bool) -> Result<(), ApiError> {
+    let mut volume = client.volume(name).await?;
+    if detach && volume.vm.is_some() {
+        check_admin(rights(client).await?.0)?;
+        volume = client.detach_volume(name).await?;
+    }
+    client.delete_volume(name, &DeleteVolume { generation: volume.generation, now: false }).await.map(drop)
+}
+
+/// The pools with the most room, on two nodes.
+fn default_pools(pools: &[PoolView]) -> Vec<String> {
+    let first = Vec::from_iter(PoolView::best_beside(pools, &[]));
+    first.iter().copied().chain(PoolView::best_beside(pools, &first)).map(|pool| pool.place.clone()).collect()
+}

@@ -1,0 +1,20 @@
+//! Makes the cluster match declared VMs, volumes, images and backup jobs, and sends disks to it (ADR 0060).
+//!
+//! **In:** a [`Site`], from the files of `pollux apply` or from Terraform. **Out:** a plan of [`Step`]s, and the API
+//! requests that carry it out.
+//!
+//! It is a client, and keeps no state: the cluster records which site made an object. It must never depend on the
+//! daemon's packages.
+
+pub mod connection;
+pub mod disk_upload;
+mod execute;
+mod plan;
+mod resources;
+mod step;
+mod vm_plan;
+
+pub use execute::{delete_vm, delete_volume, execute, set_power};
+pub use plan::{PlanOptions, plan};
+pub use resources::{ImageResource, Site, VmResource, VolumeResource};
+pub use step::{Action, ResourceKind, Step};

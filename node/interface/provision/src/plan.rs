@@ -1,0 +1,160 @@
+//! Compares a site with the cluster. A site without changes needs only the lists, however many VMs it has.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt as _, stream};
+use pollux_api::{ApiError, BackupJobView, CreateBackupJob, ErrorCode, SetBackupJob};
+use pollux_http::client::ApiClient;
+
+use crate::{
+    resources::Site,
+    step::{Action, Request, ResourceKind, Step, check_admin, check_owner},
+    vm_plan::{Inventory, is_named_after, plan_vm},
+};
+
+/// Dry runs in flight.
+const CONCURRENCY: usize = 8;
+
+/// What a plan may delete, of the objects that the site has made and no longer declares.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PlanOptions {
+    /// VMs, images and backup jobs.
+    pub prune: bool,
+    /// Volumes, including the disks of those VMs.
+    pub prune_volumes: bool,
+}
+
+/// The steps that make the cluster match the site, in their order.
+///
+/// # Errors
+/// The cluster cannot be read. A step that it would refuse has an error of its own.
+pub async fn plan(client: &ApiClient, site: &Site, options: PlanOptions) -> Result<Vec<Step>, ApiError> {
+    let (inventory, jobs) = tokio::try_join!(Inventory::read(client), async {
+        match client.backup_jobs().await {
+            // A user who is limited to a tag can have no jobs to prune.
+            Err(error) if error.code == ErrorCode::PermissionDenied && site.backup_jobs.is_empty() => Ok(Vec::new()),
+            jobs => jobs,
+        }
+    })?;
+    let jobs: BTreeMap<_, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
+    let mut steps = Vec::new();
+    for (name, image) in &site.images {
+        steps.extend(match inventory.images.get(name) {
+            Some(existing) => Step::new(ResourceKind::Image, name, Action::Update)
+                .unless_empty(check_owner(&site.name, &existing.managed_by)),
+            None => Step::new(ResourceKind::Image, name, Action::Create).unless_empty(check_file(&image.file)),
+        });
+    }
+    for (name, volume) in &site.volumes {
+        let existing = inventory.volumes.get(name);
+        let mut step =
+            Step::new(ResourceKind::Volume, name, if existing.is_some() { Action::Update } else { Action::Create });
+        let planned = existing.map_or(Ok(()), |it| {
+            check_owner(&site.name, &it.managed_by)
+                .and_then(|()| step.resize("size", name, it.size_bytes, volume.size_bytes))
+        });
+        steps.extend(step.unless_empty(planned));
+    }
+    let vms: Vec<_> = site.vms.keys().map(|name| Box::pin(plan_vm(client, site, &inventory, name))).collect();
+    steps.extend(stream::iter(vms).buffered(CONCURRENCY).collect::<Vec<_>>().await.into_iter().flatten());
+    for (name, settings) in &site.backup_jobs {
+        let existing = jobs.get(name);
+        let mut step =
+            Step::new(ResourceKind::BackupJob, name, if existing.is_some() { Action::Update } else { Action::Create });
+        let planned = plan_job(client, site, &inventory, &mut step, settings, existing).await;
+        steps.extend(step.unless_empty(planned));
+    }
+    if options.prune && !site.name.is_empty() {
+        steps.extend(deletions(site, &inventory, &jobs, options.prune_volumes));
+    }
+    for step in steps.iter_mut().filter(|it| it.action == Action::Delete || it.kind == ResourceKind::BackupJob) {
+        step.error = check_admin(inventory.role).err().or(step.error.take());
+    }
+    Ok(steps)
+}
+
+fn check_file(file: &str) -> Result<(), ApiError> {
+    if file.contains("://") {
+        return Ok(());
+    }
+    std::fs::metadata(file)
+        .map(drop)
+        .map_err(|error| ApiError::new(ErrorCode::InvalidPath, format!("{file} cannot be opened: {error}")))
+}
+
+async fn plan_job(
+    client: &ApiClient,
+    site: &Site,
+    inventory: &Inventory,
+    step: &mut Step,
+    settings: &SetBackupJob,
+    existing: Option<&BackupJobView>,
+) -> Result<(), ApiError> {
+    let mut vms = settings.vms.clone().unwrap_or_default();
+    if let Some(missing) =
+        vms.names.iter().find(|name| !site.vms.contains_key(*name) && !inventory.vms.contains_key(*name))
+    {
+        return Err(ApiError::new(ErrorCode::VmNotFound, format!("there is no VM called {missing}")).vm(missing));
+    }
+    // Its VMs may not exist yet.
+    let request = CreateBackupJob { name: step.name.clone(), settings: SetBackupJob { vms: None, ..settings.clone() } };
+    let new = client.plan_backup_job(&request).await?;
+    let Some(old) = existing else { return Ok(()) };
+    check_owner(&site.name, &old.managed_by)?;
+    let mut old_vms = old.vms.clone();
+    old_vms.names.sort();
+    vms.names.sort();
+    vms.names.dedup();
+    step.compare("vms", &old_vms, &vms);
+    for (setting, from, to) in [
+        ("repository", &old.repository, &new.repository),
+        ("schedule", &old.schedule, &new.schedule),
+        ("zone", &old.zone, &new.zone),
+        ("keep", &old.keep, &new.keep),
+    ] {
+        step.compare(setting, from, to);
+    }
+    step.compare("prove", &old.prove, &new.prove);
+    step.compare("paused", &old.paused, &new.paused);
+    step.requests.push(Request::SetJob(Box::new(SetBackupJob {
+        repository: Some(new.repository),
+        vms: Some(vms),
+        schedule: Some(new.schedule),
+        zone: Some(new.zone),
+        keep: Some(new.keep),
+        prove: Some(new.prove.is_some()),
+        prove_timeout_ms: new.prove.as_ref().and_then(|test| test.timeout_ms),
+        check: new.prove.map(|test| test.check.unwrap_or_default()),
+        paused: Some(new.paused),
+        ..SetBackupJob::default()
+    })));
+    Ok(())
+}
+
+fn deletions(
+    site: &Site,
+    inventory: &Inventory,
+    jobs: &BTreeMap<String, BackupJobView>,
+    with_volumes: bool,
+) -> Vec<Step> {
+    let jobs = jobs.values().filter(|job| job.managed_by == site.name && !site.backup_jobs.contains_key(&job.name));
+    let is_pruned = |vm: &String| {
+        inventory.vms.get(vm).is_some_and(|(it, _)| it.managed_by == site.name) && !site.vms.contains_key(vm)
+    };
+    let is_declared = |volume: &String| {
+        site.volumes.contains_key(volume)
+            || site.vms.iter().any(|(name, vm)| vm.names_volume(volume) || is_named_after(volume, name))
+    };
+    let volumes =
+        inventory.volumes.values().filter(|it| with_volumes && it.managed_by == site.name && !is_declared(&it.name));
+    let volumes = volumes.filter(|volume| volume.vm.as_ref().is_none_or(is_pruned));
+    let is_used =
+        |image: &String| site.images.contains_key(image) || site.vms.values().any(|vm| vm.from.as_ref() == Some(image));
+    let images = inventory.images.values().filter(|image| image.managed_by == site.name && !is_used(&image.name));
+    let all = jobs
+        .map(|job| (ResourceKind::BackupJob, &job.name))
+        .chain(inventory.vms.keys().filter(|vm| is_pruned(vm)).map(|vm| (ResourceKind::Vm, vm)))
+        .chain(volumes.map(|volume| (ResourceKind::Volume, &volume.name)))
+        .chain(images.map(|image| (ResourceKind::Image, &image.name)));
+    all.map(|(kind, name)| Step::new(kind, name, Action::Delete)).collect()
+}

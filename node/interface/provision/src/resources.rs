@@ -1,0 +1,59 @@
+//! The objects that a site declares.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pollux_api::{CloudInit, SetBackupJob, vm_file::VmSpecFile};
+
+/// Objects that are managed together, each by its name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Site {
+    /// Recorded in the objects that it creates. Empty: nothing is recorded, so nothing can be pruned.
+    pub name: String,
+    /// Images.
+    pub images: BTreeMap<String, ImageResource>,
+    /// Volumes.
+    pub volumes: BTreeMap<String, VolumeResource>,
+    /// VMs.
+    pub vms: BTreeMap<String, VmResource>,
+    /// Backup jobs.
+    pub backup_jobs: BTreeMap<String, SetBackupJob>,
+}
+
+/// An image. It never changes once it exists.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ImageResource {
+    /// Its path on this machine, or an `ssh://` URL.
+    pub file: String,
+    /// Its pools, as `NODE:POOL`; by default the cluster chooses.
+    pub pools: Vec<String>,
+    /// Free text.
+    pub notes: String,
+}
+
+/// A volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeResource {
+    /// Its size, in bytes. It can only grow.
+    pub size_bytes: u64,
+    /// The pools in which it is created, as `NODE:POOL`; by default the two with the most room.
+    pub pools: Vec<String>,
+}
+
+/// A VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VmResource {
+    /// Its settings. `start` is enforced if it is given; otherwise only a new VM is started.
+    pub settings: VmSpecFile,
+    /// If present, an existing VM keeps all settings but these keys of the file. Otherwise they return to their defaults.
+    pub only: Option<BTreeSet<String>>,
+    /// The image that it is created from.
+    pub from: Option<String>,
+    /// The size of its first disk, in bytes. It can only grow.
+    pub disk_bytes: Option<u64>,
+    /// The pools in which its disks are created, as `NODE:POOL`.
+    pub pools: Vec<String>,
+    /// The settings for cloud-init when it is created.
+    pub cloud_init: Option<CloudInit>,
+    /// It gets no cloud-init disk, even if its image expects one.
+    pub no_cloud_init: bool,
+}

@@ -1,0 +1,129 @@
+//! The steps of a plan.
+
+use pollux_api::{ApiError, ApplyVm, ErrorCode, SetBackupJob, SettingChange, UserRole};
+use serde::{Deserialize, Serialize};
+
+/// The kinds of objects, in the order in which they are created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ResourceKind {
+    /// An image.
+    Image,
+    /// A volume.
+    Volume,
+    /// A VM.
+    Vm,
+    /// A backup job.
+    BackupJob,
+}
+
+/// What happens to an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// It is created.
+    Create,
+    /// It is changed.
+    Update,
+    /// It is deleted.
+    Delete,
+}
+
+/// The change of one object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// The object's kind.
+    pub kind: ResourceKind,
+    /// Its name.
+    pub name: String,
+    /// What happens to it.
+    pub action: Action,
+    /// The settings that an update changes.
+    pub changes: Vec<SettingChange>,
+    /// Some of them take effect only at the VM's next start.
+    pub restart_required: bool,
+    /// The reason why the step is refused, or has failed.
+    pub error: Option<ApiError>,
+    /// The step was carried out.
+    pub done: bool,
+    #[serde(skip)]
+    pub(crate) requests: Vec<Request>,
+}
+
+/// One request of an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Request {
+    Apply(Box<ApplyVm>),
+    Attach(String),
+    Detach(String),
+    Grow(String, u64),
+    Power(bool),
+    SetJob(Box<SetBackupJob>),
+}
+
+impl ResourceKind {
+    /// Its name in sentences.
+    #[must_use]
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Image => "image",
+            Self::Volume => "volume",
+            Self::Vm => "VM",
+            Self::BackupJob => "backup job",
+        }
+    }
+}
+
+impl Step {
+    pub(crate) fn new(kind: ResourceKind, name: &str, action: Action) -> Self {
+        let (name, changes, requests) = (name.to_owned(), Vec::new(), Vec::new());
+        Self { kind, name, action, changes, restart_required: false, error: None, done: false, requests }
+    }
+
+    /// Records a changed setting, if it differs.
+    pub(crate) fn compare<T: Serialize + PartialEq>(&mut self, setting: &str, from: &T, to: &T) -> bool {
+        let json = |value: &T| serde_json::to_string(value).ok();
+        self.changes.extend((from != to).then(|| SettingChange {
+            setting: setting.to_owned(),
+            from: json(from),
+            to: json(to),
+        }));
+        from != to
+    }
+
+    /// Plans to grow a volume, which cannot shrink.
+    pub(crate) fn resize(&mut self, setting: &str, volume: &str, from: u64, to: u64) -> Result<(), ApiError> {
+        let to = to.next_multiple_of(512);
+        if to < from {
+            let message = format!("volume {volume} has {from} bytes, and cannot shrink to {to}");
+            return Err(ApiError::invalid(message).volume(volume).todo("give its current size, or a larger one"));
+        }
+        if self.compare(setting, &from, &to) {
+            self.requests.push(Request::Grow(volume.to_owned(), to));
+        }
+        Ok(())
+    }
+
+    /// This step with the result of planning it; `None` if it changes nothing.
+    pub(crate) fn unless_empty(self, planned: Result<(), ApiError>) -> Option<Self> {
+        let is_empty = self.action == Action::Update && self.changes.is_empty() && planned.is_ok();
+        (!is_empty).then(|| Self { error: planned.err(), ..self })
+    }
+}
+
+/// Refuses an object that another site has made.
+pub(crate) fn check_owner(site: &str, managed_by: &str) -> Result<(), ApiError> {
+    if site.is_empty() || managed_by.is_empty() || site == managed_by {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::AlreadyExists, format!("it belongs to the site {managed_by}"))
+        .todo("give it another name, or remove it from one of the two"))
+}
+
+/// Refuses a user who may neither delete objects nor change backup jobs.
+pub(crate) fn check_admin(role: UserRole) -> Result<(), ApiError> {
+    if role == UserRole::Admin {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::PermissionDenied, "this needs the role admin").todo("ask an admin"))
+}

@@ -1,0 +1,35 @@
+// The selected VMs, and the actions on them. Only rows that are shown count, so a filter narrows the selection.
+
+import { Failure, call } from "./api.js";
+
+const FAILURES_SHOWN = 5;
+const boxes = () => [...document.querySelectorAll("[data-selects]")];
+
+export function selectedVms() {
+  return boxes()
+    .filter((box) => box.checked)
+    .map((box) => box.value);
+}
+
+/** Follows a click on a checkbox, or a refresh of the table. */
+export function syncSelection({ target }) {
+  const all = document.getElementById("select-all");
+  if (!all) return;
+  if (target === all) for (const box of boxes()) box.checked = all.checked;
+  const count = selectedVms().length;
+  all.checked = count === boxes().length;
+  all.indeterminate = count > 0 && !all.checked;
+  document.getElementById("selected").textContent = `${count} selected`;
+}
+
+export async function bulk({ request, body }) {
+  const failed = (await call(request, body)).filter(({ error }) => error);
+  if (failed.length === 0) return;
+  const reasons = failed.slice(0, FAILURES_SHOWN).map(({ name, error }) => `${name}: ${error.message}`);
+  throw new Failure(
+    `It failed for ${failed.length} of ${body.vms.length} VMs. ${reasons.join(". ")}`,
+    failed[0].error.todo,
+    // Another attempt would repeat it for the others.
+    failed.length < body.vms.length ? "unknown" : failed[0].error.kind,
+  );
+}

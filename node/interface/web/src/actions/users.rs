@@ -1,0 +1,55 @@
+//! Actions on users.
+
+use pollux_api::{UserRole, UserView, request_codec::segment};
+
+use crate::action_dialog::{FormInputKind, WebUiAction};
+
+const TAGS: &str = "Empty: all VMs. What the user creates gets the first tag.";
+const NETWORKS: &str = "Such as `br0` or `br0,vlan=20-29`, separated by spaces. Empty: all.";
+
+pub(crate) fn add() -> WebUiAction {
+    let action = WebUiAction::new("Add user", "Add a user".into(), "POST /v1/users".into(), "user add".into());
+    with_rights(action.field("Name", "name", " ", FormInputKind::Name(String::new())), UserRole::Operator, &[], &[])
+        .flow("showKey")
+}
+
+pub(crate) fn for_user(user: &UserView) -> Vec<WebUiAction> {
+    let (name, path) = (&user.name, format!("/v1/users/{}", segment(&user.name)));
+    let remove =
+        |label| WebUiAction::new(label, format!("{label} {name}"), format!("DELETE {path}"), "user remove".into());
+    if user.single_sign_on {
+        return vec![remove("Sign out").argument(name).for_admins()];
+    }
+    let action = |label, title: String, verb| {
+        WebUiAction::new(label, title, format!("POST {path}/{verb}"), format!("user {verb} {name}"))
+    };
+    vec![
+        with_rights(
+            action("Change", format!("Change the role of {name}"), "set"),
+            user.role,
+            &user.tags,
+            &user.networks,
+        ),
+        action("New key", format!("Replace the key of {name}"), "key")
+            .about("The old key and its sessions are revoked.")
+            .for_admins()
+            .flow("showKey"),
+        remove("Remove").argument(name).destructive(name),
+    ]
+}
+
+fn with_rights(action: WebUiAction, role: UserRole, tags: &[String], networks: &[String]) -> WebUiAction {
+    let others = [UserRole::Viewer, UserRole::Operator, UserRole::Admin].into_iter().filter(|other| *other != role);
+    let roles = [role].into_iter().chain(others).map(|role| (role.to_string(), role.to_string())).collect();
+    action
+        .for_admins()
+        .field("Role", "role", " --role ", FormInputKind::Choice(roles))
+        .field_with_hint("Only VMs with these tags", TAGS, "tags", " --tag ", FormInputKind::Words(tags.join(" ")))
+        .field_with_hint(
+            "Only these networks",
+            NETWORKS,
+            "networks",
+            " --net ",
+            FormInputKind::Words(networks.join(" ")),
+        )
+}

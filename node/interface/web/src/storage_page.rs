@@ -1,0 +1,106 @@
+//! The page of pools, images and volumes.
+
+use maud::{Markup, html};
+use pollux_api::{ImageKind, ImageView, PoolState, PoolView, VolumeHealth, VolumeView};
+use pollux_display::units::bytes;
+
+use crate::{
+    actions,
+    cluster_view_model::PageRenderContext,
+    widgets::{StatusSeverity, ago, badge, count, meter, prose, section, table, tags, vm_link},
+};
+
+pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
+    let (hosts, words): (Vec<_>, _) = (ctx.schedulable_hosts().collect(), ctx.query.words());
+    let text = |it: &VolumeView| {
+        let user = it.vm.as_deref().unwrap_or("unattached");
+        format!("{} {user} {} {} {}", it.name, health(it).1, places(it), it.tags.join(" "))
+    };
+    let volumes: Vec<_> = ctx.volumes.iter().filter(|it| it.image.is_none() && words.matches(|| text(it))).collect();
+    let (shown, pager) = ctx.query.page_of(&volumes);
+    let volume_table = html! {
+        (ctx.query.search_box("Search volumes", &format!("{} found", count(volumes.len(), "volume"))))
+        (volume_table(ctx, shown)) (pager)
+    };
+    html! {
+        h1 { "Storage" }
+        (section("pools", "Pools", &actions::host::add_pool(&hosts).button(ctx), &pools(ctx.pools.iter(), "None yet.")))
+        (section("images", "Images", &html! { code { "pollux image add" } }, &images(ctx)))
+        (section("volumes", "Volumes", &html! { code { "pollux volume list" } }, &volume_table))
+    }
+}
+
+pub(crate) fn pools<'a>(pools: impl Iterator<Item = &'a PoolView>, none: &str) -> Markup {
+    let row = |pool: &PoolView| {
+        let state = match pool.state {
+            PoolState::Ready => badge(StatusSeverity::Good, "ready"),
+            PoolState::Failed => badge(StatusSeverity::Bad, "failed"),
+            PoolState::Unknown => badge(StatusSeverity::Warning, "unknown"),
+        };
+        let cells = [
+            html! { (pool.place) small { (pool.path) } },
+            html! { (state) @if let Some(why) = &pool.why { small { (prose(why)) } } },
+            html! { @if let Some((size, free)) = pool.size_bytes.zip(pool.free_bytes) {
+                (meter(size.saturating_sub(free), size, &format!("{} free of {}", bytes(free), bytes(size))))
+            } },
+            html! { (bytes(pool.promised_bytes)) },
+        ];
+        (format!("pool-{}", pool.place), cells)
+    };
+    table(["Name", "State", "Space", "Provisioned"], pools.map(row), none)
+}
+
+fn images(ctx: PageRenderContext<'_>) -> Markup {
+    let row = |image: &ImageView| {
+        let kind = match image.kind {
+            ImageKind::Disk => "disk",
+            ImageKind::Iso => "ISO",
+            ImageKind::Template => "template",
+        };
+        let cells = [
+            html! { (image.name) small.notes { (image.notes) } },
+            html! { (kind) },
+            html! { (bytes(image.size_bytes)) },
+            html! { (image.pools.join(", ")) },
+            ago(ctx.now, image.created),
+            actions::storage::delete_image(image).button(ctx),
+        ];
+        (format!("image-{}", image.name), cells)
+    };
+    let none = "None. An image is a cloud image, an ISO or a template that is stored once for many VMs.";
+    table(["Name", "Kind", "Size", "Pools", "Added", ""], ctx.images.iter().map(row), none)
+}
+
+fn volume_table(ctx: PageRenderContext<'_>, volumes: &[&VolumeView]) -> Markup {
+    let row = |it: &VolumeView| {
+        let cells = [
+            html! { (it.name) " " (tags(&it.tags)) },
+            html! { @if let Some(vm) = &it.vm { (vm_link(vm)) } @else { "unattached" } },
+            html! { (bytes(it.size_bytes)) },
+            replicas(it),
+            html! { @if it.vm.is_none() { (actions::storage::delete_volume(it).button(ctx)) } },
+        ];
+        (format!("volume-{}", it.id), cells)
+    };
+    table(["Name", "VM", "Size", "Replicas", ""], volumes.iter().copied().map(row), "None.")
+}
+
+const fn health(volume: &VolumeView) -> (StatusSeverity, &'static str) {
+    match volume.health {
+        VolumeHealth::Making => (StatusSeverity::Busy, "being created"),
+        VolumeHealth::Ready => (StatusSeverity::Good, "ready"),
+        VolumeHealth::Degraded => (StatusSeverity::Warning, "degraded"),
+        VolumeHealth::Failed => (StatusSeverity::Bad, "failed"),
+        VolumeHealth::Unknown => (StatusSeverity::Warning, "unknown"),
+    }
+}
+
+fn places(volume: &VolumeView) -> String {
+    volume.replicas.iter().map(|it| it.place.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// The health of a volume, and its pools.
+pub(crate) fn replicas(volume: &VolumeView) -> Markup {
+    let (tone, text) = health(volume);
+    html! { (badge(tone, text)) small { (places(volume)) } }
+}

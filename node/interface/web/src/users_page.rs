@@ -1,0 +1,48 @@
+//! The page of users and single sign-on.
+
+use maud::{Markup, html};
+use pollux_api::{GroupRoleView, SingleSignOnView, UserView};
+use pollux_display::access::{rights, rights_of};
+
+use crate::{
+    actions,
+    cluster_view_model::PageRenderContext,
+    widgets::{ago, prose, section, table},
+};
+
+pub(crate) fn page(ctx: PageRenderContext<'_>, accounts: Option<&(Vec<UserView>, SingleSignOnView)>) -> Markup {
+    html! {
+        h1 { "Users" }
+        p { "You are " (ctx.user.name) ", " (rights_of(ctx.user)) "." @if accounts.is_none() { " Only admins without limits see the other users." } }
+        @if let Some((users, single_sign_on)) = accounts {
+            (section("users", "Users with a key or a session", &actions::users::add().primary().button(ctx), &user_table(ctx, users)))
+            (section("sso", "Single sign-on", &html! { code { "pollux sso" } }, &groups(single_sign_on)))
+        }
+    }
+}
+
+fn user_table(ctx: PageRenderContext<'_>, users: &[UserView]) -> Markup {
+    let row = |user: &UserView| {
+        let cells = [
+            html! { (user.name) },
+            html! { (rights_of(user)) },
+            html! { @if user.single_sign_on { "single sign-on" } @else { "a key, issued " (ago(ctx.now, user.key_since)) } },
+            html! { .buttons { @for action in actions::users::for_user(user) { (action.button(ctx)) } } },
+        ];
+        (format!("user-{}", user.name), cells)
+    };
+    table(["Name", "Role", "Signs in with", ""], users.iter().map(row), "")
+}
+
+fn groups(settings: &SingleSignOnView) -> Markup {
+    let Some(provider) = &settings.provider else {
+        return html! { p.none { (prose("Disabled. `pollux sso set` lets people sign in at your OpenID provider.")) } };
+    };
+    let row = |(at, it): (usize, &GroupRoleView)| {
+        (format!("group-{at}"), [html! { (it.group) }, html! { (rights(it.role, &it.tags, &it.networks)) }])
+    };
+    html! {
+        p { "At " (provider.issuer) ", as the client " (provider.client_id) "." }
+        (table(["Group", "Role"], settings.groups.iter().enumerate().map(row), "No group has a role yet: `pollux sso grant`."))
+    }
+}

@@ -1,0 +1,117 @@
+//! `pollux apply`.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::{
+    backups::disk_content,
+    harness::{CliOutput, TestCluster},
+};
+
+const SITE: &str = r#"
+site = "shop"
+image.base.file = "base.qcow2"
+volume.data.size = "4M"
+backup-job.nightly = { vms = ["db", "web"], schedule = "02:00" }
+
+[vm.db]
+from = "base"
+no-cloud-init = true
+memory = "64M"
+volumes = ["data"]
+tags = ["Shop"]
+nic = [{ bridge = "br0" }]
+
+[vm.web]
+count = 2
+from = "base"
+place.apart-from = ["web"]
+"#;
+
+impl TestCluster {
+    fn apply(&self, site: &str, flags: &str) -> CliOutput {
+        fs::write(self.dir().join("site.toml"), site).unwrap();
+        self.run(&format!("apply -f {}/site.toml {flags}", self.dir().display()))
+    }
+
+    /// The steps as `create vm web`.
+    #[track_caller]
+    fn steps(&self, site: &str, flags: &str) -> Vec<String> {
+        let steps: Vec<serde_json::Value> = self.apply(site, &format!("{flags} -o json")).success().json();
+        steps.iter().map(|step| ["action", "kind", "name"].map(|key| step[key].as_str().unwrap()).join(" ")).collect()
+    }
+}
+
+#[test]
+fn apply_creates_corrects_and_prunes_only_its_own() {
+    let cluster = TestCluster::new(2);
+    cluster.add_pools("fast");
+    cluster.add_vault("");
+    fs::write(cluster.dir().join("base"), disk_content(1)).unwrap();
+    crate::harness::shell(cluster.dir(), "qemu-img convert -f raw -O qcow2 base base.qcow2");
+    cluster.run("vm create other --kernel /boot/vmlinuz").success();
+
+    assert_eq!(cluster.steps(SITE, "--dry-run").len(), 6);
+    assert_eq!(cluster.names("vm list"), ["other"]);
+    cluster.apply(SITE, "").success();
+    assert_ne!(cluster.json("vm show web-1")["home"], cluster.json("vm show web-2")["home"]);
+    assert_eq!(cluster.steps(&format!("\u{feff}{}", SITE.replace('\n', "\r\n")), ""), [""; 0]);
+
+    cluster.wait_json("vm show db", |vm| vm["runtime"] == "running");
+    cluster.run("vm set db --add-tag stray").success();
+    cluster.run("backup job set nightly --at 03:00").success();
+    let larger = SITE.replace("64M", "128M").replace("\"4M", "\"8M");
+    let plan = cluster.apply(&larger, "--dry-run").success().out;
+    assert!(plan.contains("~ VM db (needs a restart)") && plan.contains("64 -> 128"), "{plan}");
+    assert_eq!(cluster.steps(&larger, ""), ["update volume data", "update vm db", "update backup-job nightly"]);
+    assert_eq!(cluster.json("vm show db")["tags"], json!(["shop"]));
+    cluster.wait_json("volume show data", |volume| volume["size_bytes"] == 8 << 20);
+    assert_eq!(cluster.steps(&larger, ""), [""; 0]);
+
+    // The disks that came with a VM are its own, even if they are renamed, added later or detached.
+    cluster.run("volume rename db db-root").success();
+    cluster.run("volume create db-disk2 --size 1M --pool n1:fast --pool n2:fast").success();
+    cluster.run("volume attach db-disk2 --vm db").success();
+    cluster.run("vm stop web-1 --force").success();
+    cluster.run("volume detach web-1-seed").success();
+    assert_eq!(cluster.steps(&larger, "--prune --prune-volumes"), [""; 0]);
+    cluster.run("volume rename db-root db").success();
+
+    // One refused step stops all.
+    cluster.apply(&SITE.replace("count = 2", "count = 3"), "").failed(2, &["nothing was changed", "cannot shrink"]);
+    cluster.apply(&larger.replace("site = \"shop\"", "site = \"hr\""), "").failed(4, &["belongs to the site shop"]);
+    cluster.apply(&larger.replace("memory", "memroy"), "").failed(2, &["site.toml", "line 10", "memroy"]);
+
+    assert_eq!(cluster.steps("site = \"shop\"", ""), [""; 0]);
+    cluster.apply("site = \"shop\"", "--prune").success();
+    assert_eq!(cluster.names("vm list"), ["other"]);
+    assert_eq!(cluster.names("volume list"), ["data", "db", "db-disk2", "web-1", "web-1-seed", "web-2", "web-2-seed"]);
+    cluster.apply("site = \"shop\"", "--prune --prune-volumes").success();
+    assert_eq!(cluster.names("volume list"), ["db-disk2"]);
+}
+
+#[test]
+fn merge_keeps_the_settings_that_a_file_omits() {
+    let cluster = TestCluster::new(1);
+    cluster
+        .run("vm create web --kernel /boot/vmlinuz --memory 96M --nic br0,model=e1000e --iops 50 --tag old --no-start")
+        .success();
+    assert_eq!(cluster.steps("vm.web.vcpus = 2", "--merge"), ["update vm web"]);
+    let web = cluster.json("vm show web");
+    assert_eq!(
+        (&web["vcpus"], &web["memory_mib"], &web["tags"], &web["phase"]),
+        (&json!(2), &json!(96), &json!(["old"]), &json!("stopped"))
+    );
+    assert_eq!(cluster.steps("vm.web.vcpus = 2", "--merge"), [""; 0]);
+
+    cluster.apply("[vm.web]\nnic = [{ bridge = 'br0', mtu = 1400 }]\nlimits.cpu-weight = 9", "--merge").success();
+    let web = cluster.json("vm show web");
+    assert!(web["nics"][0]["model"] == "e1000e" && web["limits"]["iops"] == 50, "{web}");
+
+    // The CLI of 0.3.0 rejects a `next` with newer settings.
+    cluster.run("vm start web").success();
+    cluster.run("vm set web --mtu 1300").success();
+    let web = cluster.json("vm show web");
+    assert!(web["pending"]["nics"][0]["model"] == "e1000e" && web["next"]["nics"][0].get("model").is_none(), "{web}");
+}

@@ -1,0 +1,32 @@
+// An OpenID provider for the tests. Arguments: the directory of the package, its own address, and the redirect URI.
+// It signs in whoever the header `test-user` names, as `NAME GROUP...`.
+
+import { readFileSync } from "node:fs";
+import { createServer } from "node:https";
+
+const [directory, issuer, callback] = process.argv.slice(2);
+const { default: Provider } = await import(`${directory}/lib/index.js`);
+const provider = new Provider(issuer, {
+  clients: [{ client_id: "pollux", client_secret: "p@ss word:1", redirect_uris: [callback] }],
+  claims: { profile: ["preferred_username"], groups: ["groups"] },
+  features: { devInteractions: { enabled: false } },
+  pkce: { required: () => true },
+  findAccount: (_, id) => {
+    const [name, ...groups] = id.split(" ");
+    return { accountId: id, claims: () => ({ sub: id, preferred_username: name, groups }) };
+  },
+});
+
+async function signIn(request, response) {
+  const accountId = request.headers["test-user"];
+  const grant = new provider.Grant({ accountId, clientId: "pollux" });
+  grant.addOIDCScope((await provider.interactionDetails(request, response)).params.scope);
+  await provider.interactionFinished(request, response, { login: { accountId }, consent: { grantId: await grant.save() } });
+}
+
+const [serve, { hostname, port }] = [provider.callback(), new URL(issuer)];
+createServer({ key: readFileSync("provider.key"), cert: readFileSync("provider.pem") }, (request, response) =>
+  (request.url.startsWith("/interaction/") ? signIn : serve)(request, response),
+).listen(port, hostname);
+// It ends with the test.
+process.stdin.on("end", process.exit).resume();

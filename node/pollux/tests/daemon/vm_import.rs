@@ -1,0 +1,162 @@
+//! `pollux vm import`, with real disk images, `qemu-img` and `sshd`.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::{
+    backups::disk_content,
+    harness::{CliOutput, TestCluster, command, shell, tool},
+};
+
+const DESCRIPTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/vms");
+
+/// A cluster with the directory `web`, which has the descriptions and two VMDKs of this subformat.
+fn with_source(subformat: &str) -> TestCluster {
+    let cluster = TestCluster::with_pool();
+    for number in [1, 2] {
+        fs::write(cluster.dir().join(format!("raw{number}")), disk_content(number)).unwrap();
+    }
+    let convert = format!("qemu-img convert -f raw -O vmdk -o subformat={subformat} raw$n web/web-disk$n.vmdk");
+    shell(cluster.dir(), &format!("cp -r {DESCRIPTIONS} web; for n in 1 2; do {convert}; done"));
+    cluster
+}
+
+impl TestCluster {
+    fn import(&self, source: &str, flags: &str) -> CliOutput {
+        self.run(&format!("vm import {}/{source} {flags}", self.dir().display()))
+    }
+
+    #[track_caller]
+    fn assert_imported(&self, name: &str) {
+        let vm = self.json(&format!("vm show {name}"));
+        for (disk, number) in vm["disks"].as_array().unwrap().iter().zip([1, 2]) {
+            assert!(self.volume_content(disk["volume"].as_str().unwrap()) == disk_content(number), "{disk}");
+        }
+        assert_eq!((&vm["vcpus"], &vm["memory_mib"], &vm["notes"]), (&json!(2), &json!(512), &json!("Zoë & Co.")));
+        assert!(vm["firmware"].is_string() && vm["disks"][1].is_object(), "{vm}");
+    }
+
+    #[track_caller]
+    fn assert_empty(&self) {
+        self.wait_json("volume list", |volumes| *volumes == json!([]));
+        assert_eq!(self.json("vm list"), json!([]));
+    }
+}
+
+#[test]
+fn an_ova_becomes_a_whole_vm() {
+    let cluster = with_source("streamOptimized");
+    let pack = "cd web; sha256sum --tag web.ovf *.vmdk | sed 's/ (/(/; s/) =/)=/' > web.mf; tar --format=ustar -cf ../web.ova web.ovf web.mf *.vmdk";
+    shell(cluster.dir(), pack);
+    cluster.import("web.ova", "").failed(2, &["VM Network", "--net"]);
+    let plan = cluster.import("web.ova", "--net br0,vlan=20 --dry-run").success().err;
+    assert!(plan.contains("not carried over: USB devices") && plan.contains("SATA"), "{plan}");
+    cluster.assert_empty();
+
+    cluster.import("web.ova", "--net br0,vlan=20").success();
+    cluster.assert_imported("web");
+    let web = cluster.json("vm show web");
+    let nic = &web["nics"][0];
+    assert_eq!((&nic["mac"], &nic["model"], &nic["vlan"]), (&json!("00:50:56:ab:cd:ef"), &json!("e1000e"), &json!(20)));
+    assert!(web["disks"][1]["sata"] == true && web["phase"] == "stopped", "{web}");
+    cluster.import("web.ova", "--net br0 --name copy").failed(2, &["00:50:56:ab:cd:ef", "web"]);
+
+    shell(cluster.dir(), "cd web; sed -i /disk2/d web.ovf; tar --format=ustar -cf ../one.ova web.ovf web-disk1.vmdk");
+    let created =
+        cluster.run(&format!("vm create one --image {}/one.ova --no-cloud-init --no-start", cluster.dir().display()));
+    assert!(created.success().err.contains("ignores what the OVA asks for: UEFI, 2 vCPUs"));
+}
+
+#[test]
+fn a_failed_import_leaves_nothing_behind() {
+    let cluster = with_source("streamOptimized");
+    let damage = |script: &str| shell(&cluster.dir().join("web"), script);
+    let refused = |source: &str, texts: &[&str]| {
+        let output = cluster.import(source, "--net br0");
+        let code = output.code;
+        assert_ne!(output.failed(code, texts).code, 0);
+        cluster.assert_empty();
+    };
+    damage(
+        "sed 's|web-disk2.vmdk|../raw2|' web.ovf > outside.ovf; ln -s ../raw2 link.vmdk; sed 's|web-disk2|link|' web.ovf > link.ovf",
+    );
+    refused("web/outside.ovf", &["raw2", "outside"]);
+    refused("web/link.ovf", &["outside"]);
+    damage(
+        "qemu-img create -q -f qcow2 -F raw -b ../raw2 child.qcow2; sed 's|web-disk2.vmdk|child.qcow2|' web.ovf > backed.ovf",
+    );
+    refused("web/backed.ovf", &["raw2", "outside"]);
+    damage("mkdir web.vmx.lck");
+    refused("web/web.vmx", &["running"]);
+    // The first disk is copied before the damage in the second shows.
+    damage("dd if=/dev/zero of=web-disk2.vmdk bs=4K seek=300 count=64 conv=notrunc status=none");
+    refused("web/web.ovf", &["web-disk2.vmdk"]);
+    damage("truncate --size=1M web-disk2.vmdk");
+    refused("web/web.ovf", &["web-disk2.vmdk"]);
+    damage("rm web-disk2.vmdk");
+    refused("web/web.ovf", &["web-disk2.vmdk"]);
+}
+
+#[test]
+fn disks_in_the_formats_of_qemu_img_are_read() {
+    let cluster = TestCluster::with_pool();
+    let mut content = disk_content(1);
+    content.resize(8 << 20, 0);
+    fs::write(cluster.dir().join("raw"), &content).unwrap();
+    let convert = |options: &str| format!("qemu-img convert -f raw {options} raw $disk");
+    let formats = ["qcow2 -c", "qcow", "qed", "vdi", "vhdx", "vpc -o force_size", "parallels"];
+    let subformats = ["monolithicSparse", "monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"];
+    let mut scripts: Vec<_> = formats.map(|format| convert(&format!("-O {format}"))).into();
+    scripts.extend(subformats.map(|format| convert(&format!("-O vmdk -o subformat={format}"))));
+    scripts.push(convert("-O qcow2") + "; gzip $disk; mv $disk.gz $disk");
+    for format in ["qcow2", "vmdk"] {
+        let overlay = format!("qemu-img create -q -f {format} -F {format} -b base.{format} $disk");
+        scripts.push(format!("qemu-img convert -f raw -O {format} raw base.{format}; {overlay}"));
+    }
+    for (number, script) in scripts.iter().enumerate() {
+        shell(cluster.dir(), &format!("disk=d{number}.img; {script}"));
+        cluster.import(&format!("d{number}.img"), &format!("--name d{number}")).success();
+        assert!(cluster.volume_content(&format!("d{number}")) == content, "{script}");
+    }
+}
+
+#[test]
+fn a_libvirt_vm_keeps_virtio_and_its_uuid() {
+    let cluster = with_source("monolithicSparse");
+    cluster.import("web/web.xml", "--net br0").success();
+    cluster.assert_imported("web");
+    let web = cluster.json("vm show web");
+    assert!(web["uuid"] == "3d2c1b42-5f4e-7160-8293-a4b5c6d7e8f9" && web["disks"][0]["sata"] == false, "{web}");
+}
+
+#[test]
+#[ignore = "downloads sshd: deploy/test --all"]
+fn a_vmx_with_flat_disks_is_imported_over_ssh() {
+    let (cluster, sshd) = (with_source("monolithicFlat"), tool("sshd"));
+    let (dir, sshd) = (cluster.dir().display(), sshd.parent().unwrap().parent().unwrap().display());
+    // The server talks through a pipe, and its user exists only in its mount namespace.
+    let setup = format!(
+        r#"cp -r {sshd} usr; mv web 'My VM'; sed -i 's/ FLAT / VMFS /; s/monolithicFlat/vmfs/' 'My VM'/web-disk?.vmdk
+        for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+        printf '%s\n' 'HostKey {dir}/host' 'AuthorizedKeysFile {dir}/user.pub' 'StrictModes no' 'Subsystem sftp internal-sftp' > sshd_config
+        libraries={dir}/usr/lib/x86_64-linux-gnu
+        echo 'exporter:*:65534:65534::/:/bin/sh' > passwd
+        echo "mount --bind {dir}/passwd /etc/passwd; export LD_LIBRARY_PATH=$libraries
+            exec setpriv --reuid 65534 --regid 65534 --clear-groups {dir}/usr/sbin/sshd -i -f {dir}/sshd_config" > server
+        echo 'ProxyCommand unshare --mount sh -e {dir}/server' > ssh_config
+        printf '%s\n' 'IdentityFile {dir}/user' 'UserKnownHostsFile {dir}/known' 'BatchMode yes' >> ssh_config
+        chmod 755 .; chown 65534 host"#
+    );
+    shell(cluster.dir(), &setup);
+    let import = || {
+        let source = format!("ssh://exporter@esx1{dir}/My VM/web.vmx");
+        let mut command = command(&cluster.socket("n1"), &["vm", "import", &source, "--net", "VM Network=br0"]);
+        command.env("POLLUX_SSH", format!("ssh -F {dir}/ssh_config")).env("PATH", "/usr/bin:/bin");
+        CliOutput::capture(command)
+    };
+    assert!(import().err.contains("Host key verification failed"));
+    shell(cluster.dir(), "echo esx1 $(cat host.pub) > known");
+    import().success();
+    cluster.assert_imported("web");
+}

@@ -1,0 +1,103 @@
+//! Unpacks a compressed image into a temporary file, because `qemu-img` reads at random offsets.
+
+use std::{
+    fs::File,
+    io::{self, Read, Write as _},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use crate::{
+    convert::ImageConvertError,
+    file_slice::FileSlice,
+    header::ImageRefusal,
+    import_source::ImportSourceError,
+    qemu_img::{QemuImg, one_line},
+};
+
+/// Magic numbers, each with its program and the Debian package of that.
+const PROGRAMS: [(&[u8], &str, &str); 4] = [
+    (b"\x1f\x8b\x08", "gzip", "gzip"),
+    (b"\xfd7zXZ\0", "xz", "xz-utils"),
+    (b"\x28\xb5\x2f\xfd", "zstd", "zstd"),
+    (b"BZh", "bzip2", "bzip2"),
+];
+const CHUNK_BYTES: usize = 256 << 10;
+
+fn program_for(file: &FileSlice) -> io::Result<Option<(&'static str, &'static str)>> {
+    let head = file.head(8)?;
+    Ok(PROGRAMS.into_iter().find(|(magic, ..)| head.starts_with(magic)).map(|(_, program, package)| (program, package)))
+}
+
+/// True for a file that [`decompress`] unpacks. Blocks.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn is_compressed(path: &Path, file: &FileSlice) -> Result<bool, ImportSourceError> {
+    program_for(file).map(|program| program.is_some()).map_err(|error| ImportSourceError::at(path, error))
+}
+
+/// The content of a file: up to `bytes_max` in an unlinked sparse file in `$TMPDIR` or /var/tmp if it is compressed,
+/// otherwise the file itself. The program runs in the sandbox of `tool`. Blocks.
+///
+/// # Errors
+/// The file is damaged or too large, the program is missing, or the directory is full.
+pub fn decompress(
+    tool: &QemuImg,
+    path: &Path,
+    file: FileSlice,
+    bytes_max: u64,
+) -> Result<FileSlice, ImageConvertError> {
+    let refuse = |refusal| ImportSourceError::at(path, refusal);
+    let unreadable = |error| ImportSourceError::at(path, error);
+    let Some((program, package)) = program_for(&file).map_err(unreadable)? else { return Ok(file) };
+    let Some(program) = ["/usr/bin", "/bin"].iter().map(|dir| Path::new(dir).join(program)).find(|it| it.exists())
+    else {
+        return Err(refuse(ImageRefusal::MissingProgram { package }).into());
+    };
+    let failed = ImageConvertError::io::<io::Error>("unpacking it in $TMPDIR, or /var/tmp,");
+    let directory = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+    let unpacked = tempfile::tempfile_in(directory).map_err(&failed)?;
+    let mut command = QemuImg { program, ..tool.clone() }.command(tool.limits).into_std();
+    command.arg("-dc").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(&failed)?;
+    let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
+    let (fed, written) = std::thread::scope(|scope| {
+        let feeding = scope.spawn(|| feed(&file, input));
+        // Closing the output ends the program, and so the thread.
+        let written = write_sparse(output.take(bytes_max.saturating_add(1)), &unpacked);
+        (feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
+    });
+    let exit = child.wait_with_output().map_err(&failed)?;
+    let bytes = fed.map_err(unreadable).map(|()| written)?.map_err(&failed)?;
+    if bytes > bytes_max {
+        return Err(ImageConvertError::TooMuchData { max: bytes_max });
+    }
+    if !exit.status.success() {
+        return Err(refuse(ImageRefusal::Unreadable { message: one_line(&exit.stderr) }).into());
+    }
+    Ok(FileSlice::new(unpacked, bytes))
+}
+
+/// Fails only if the file cannot be read. A program that stops reading reports its reason itself.
+fn feed(file: &FileSlice, mut input: std::process::ChildStdin) -> io::Result<()> {
+    let (mut buffer, mut at) = (vec![0; 8 * CHUNK_BYTES], 0);
+    while let bytes @ 1.. = file.read_at(&mut buffer, at)?
+        && input.write_all(&buffer[..bytes]).is_ok()
+    {
+        at += bytes as u64;
+    }
+    Ok(())
+}
+
+fn write_sparse(mut content: impl Read, file: &File) -> io::Result<u64> {
+    let (mut buffer, zeros, mut at) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES], 0);
+    while let bytes @ 1.. = content.read(&mut buffer)? {
+        if buffer[..bytes] != zeros[..bytes] {
+            file.write_all_at(&buffer[..bytes], at)?;
+        }
+        at += bytes as u64;
+    }
+    file.set_len(at).map(|()| at)
+}

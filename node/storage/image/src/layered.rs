@@ -1,0 +1,170 @@
+//! Reads a disk that consists of several files: a chain of snapshots or backing files, each of which may be a VMDK with
+//! several extents (ADR 0058).
+//!
+//! We find the files, and the caller decides which of them may be opened. `qemu-img` gets each as an NBD connection, and
+//! a tree of block nodes that joins them, so it follows no name in an image.
+//!
+//! It inherits these connections by number, like any child that the process starts at that moment. So the daemon must
+//! not use this module.
+
+mod block_nodes;
+mod probe;
+pub(crate) mod vmdk_descriptor;
+mod watched_file;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use pollux_disk::BlockBackend;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    block_nodes::BlockNodes,
+    probe::{Layer, Parent},
+    watched_file::ReadFailure,
+};
+use crate::{
+    convert::ImageConvertError,
+    file_slice::FileSlice,
+    header::{ImageRefusal, SECTOR},
+    import_source::ImportSourceError,
+    info_crosscheck::QemuImgInfo,
+    qemu_img::{QemuImg, QemuImgError},
+    truncation,
+};
+
+/// Maximum number of files of one disk. Each takes four descriptors, of the usual 1,024.
+const FILES_MAX: usize = 200;
+
+/// An open file, with its path for messages and for references from it.
+#[derive(Debug, Clone)]
+pub struct NamedFile {
+    /// Its path.
+    pub path: PathBuf,
+    /// Its content.
+    pub data: FileSlice,
+}
+
+/// Opens the files that an image refers to.
+pub trait ReferencedFiles: Send + Sync {
+    /// Opens the file that the one at `from` calls `name`. The name is untrusted. Blocks.
+    ///
+    /// # Errors
+    /// The file is missing, or must not be read.
+    fn open(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError>;
+}
+
+/// A disk with all of its files open.
+#[derive(Debug)]
+pub struct LayeredImage {
+    tool: QemuImg,
+    /// The newest first.
+    layers: Vec<Layer>,
+    size: u64,
+    failure: ReadFailure,
+}
+
+impl LayeredImage {
+    /// Opens the disk whose newest layer is `file`. If that `is_raw`, its content is not examined: a guest can write any
+    /// header to its disk.
+    ///
+    /// # Errors
+    /// One of its files is missing or refused.
+    pub async fn open(
+        tool: &QemuImg,
+        references: Arc<dyn ReferencedFiles>,
+        file: NamedFile,
+        is_raw: bool,
+    ) -> Result<Self, ImageConvertError> {
+        let mut image = Self { tool: tool.clone(), layers: Vec::new(), size: 0, failure: ReadFailure::default() };
+        let (mut next, mut is_raw, mut parent_id) = (file, is_raw, None);
+        loop {
+            let files_max = FILES_MAX - image.layers.iter().map(|layer| 1 + layer.extents.len()).sum::<usize>();
+            let (files, failure) = (references.clone(), image.failure.clone());
+            let mut layer = blocking(move || probe::open(&*files, &failure, next, is_raw, files_max)).await?;
+            if layer.size.is_none() {
+                image.inspect(&mut layer).await?;
+            }
+            if let Some(child) = image.layers.last().filter(|_| parent_id.is_some() && parent_id != layer.content_id) {
+                return Err(ImportSourceError::at(&child.file.path, ImageRefusal::ParentModified).into());
+            }
+            let (from, parent, files) = (layer.file.path.clone(), layer.parent.clone(), references.clone());
+            image.layers.push(layer);
+            let Some(parent) = parent else { break };
+            (is_raw, parent_id) = (parent.is_raw, parent.content_id);
+            next = blocking(move || files.open(&from, &parent.name)).await?;
+        }
+        image.size = image.layers[0].size.and_then(|size| size.checked_next_multiple_of(SECTOR)).unwrap_or_default();
+        if image.size == 0 { Err(image.refuse(ImageRefusal::Empty)) } else { Ok(image) }
+    }
+
+    /// The size of the disk, in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// True for an ISO, even if it could boot from a disk, too.
+    #[must_use]
+    pub fn is_iso(&self) -> bool {
+        self.layers[0].is_iso
+    }
+
+    /// Asks `qemu-img` for the size and the parent of a layer in one file.
+    async fn inspect(&self, layer: &mut Layer) -> Result<(), ImageConvertError> {
+        let output = BlockNodes::new(std::slice::from_ref(layer))?.inspect(&self.tool).await;
+        let output = output.map_err(|error| self.classify(&layer.file.path, error))?;
+        let refuse = |refusal| ImportSourceError::at(&layer.file.path, refusal);
+        let info: QemuImgInfo = serde_json::from_slice(&output)
+            .map_err(|error| refuse(ImageRefusal::Unreadable { message: error.to_string() }))?;
+        if info.encrypted {
+            return Err(refuse(ImageRefusal::Encrypted).into());
+        }
+        let is_raw = info.backing_filename_format.is_some_and(|format| format == "raw");
+        layer.parent = info.backing_filename.map(|name| Parent { name, is_raw, content_id: None });
+        layer.size = Some(info.virtual_size);
+        Ok(())
+    }
+
+    /// Checks that no qcow2 or VMDK file is truncated. The other formats fail while they are copied.
+    ///
+    /// # Errors
+    /// A file is cut off, or cannot be read.
+    pub async fn check_complete(&self) -> Result<(), ImageConvertError> {
+        let stop = CancellationToken::new();
+        let _guard = stop.clone().drop_guard();
+        for (file, header) in self.layers.iter().flat_map(|layer| layer.tables.clone()) {
+            let stop = stop.clone();
+            let check = move || {
+                truncation::check(&file.data, header, &stop).map_err(|it| ImportSourceError::at(&file.path, it))
+            };
+            blocking(check).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the data of the disk to `target`, which must be all zeros.
+    pub(crate) async fn copy_to(&self, target: &mut impl BlockBackend) -> Result<(), ImageConvertError> {
+        let copied = BlockNodes::new(&self.layers)?.convert(&self.tool, target).await?;
+        copied.into_output().map_err(|error| self.classify(&self.layers[0].file.path, error))?;
+        self.failure.take().map_or(Ok(()), |failure| Err(failure.into()))
+    }
+
+    fn classify(&self, path: &Path, error: QemuImgError) -> ImageConvertError {
+        let damage = error.image_error().map(|message| ImageRefusal::Unreadable { message: message.to_owned() });
+        let cause = self.failure.take().or_else(|| Some(ImportSourceError::at(path, damage?)));
+        cause.map_or_else(|| error.into(), Into::into)
+    }
+
+    fn refuse(&self, refusal: ImageRefusal) -> ImageConvertError {
+        ImportSourceError::at(&self.layers[0].file.path, refusal).into()
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ImportSourceError> + Send + 'static,
+) -> Result<T, ImageConvertError> {
+    Ok(tokio::task::spawn_blocking(work).await.map_err(ImageConvertError::io("reading the image"))??)
+}

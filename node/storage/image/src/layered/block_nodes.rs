@@ -1,0 +1,151 @@
+//! Describes the layers of a disk to `qemu-img`, and serves their files to it.
+
+use std::{
+    fmt::Write as _,
+    fs::File,
+    io::{self, Write as _},
+    os::fd::{AsRawFd as _, OwnedFd},
+    process::Stdio,
+};
+
+use futures::future::join_all;
+use pollux_disk::{BlockBackend, nbd::serve};
+use rustix::{
+    fs::{MemfdFlags, memfd_create},
+    io::{FdFlags, fcntl_setfd},
+};
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    probe::Layer,
+    vmdk_descriptor::{ExtentKind, NO_PARENT},
+};
+use crate::{
+    convert::{ImageConvertError, block_node, nbd_node, serve_options, socket_pair},
+    empty_qcow2,
+    file_export_to_qemu_img::FileDisk,
+    file_slice::FileSlice,
+    header::{DiskImageFormat, SECTOR},
+    qemu_img::{QemuImg, QemuImgError, QemuImgExit},
+};
+
+/// The formats that QEMU reads with a backing file.
+const WITH_BACKING: [&str; 4] = ["qcow", "qcow2", "qed", "vmdk"];
+
+/// The block nodes for one run of `qemu-img`.
+#[derive(Default)]
+pub(super) struct BlockNodes {
+    /// The argument that names the top node.
+    argument: String,
+    inherited: Vec<OwnedFd>,
+    served: Vec<(UnixStream, FileDisk)>,
+}
+
+impl BlockNodes {
+    /// `layers` has the newest first.
+    pub(super) fn new(layers: &[Layer]) -> Result<Self, ImageConvertError> {
+        let (mut nodes, mut below, mut below_size) = (Self::default(), Value::Null, None);
+        for layer in layers.iter().rev() {
+            let mut node = if layer.extents.is_empty() {
+                json!({ "driver": layer.driver, "file": nodes.connect(&layer.file.data)? })
+            } else {
+                nodes.join_extents(layer)?
+            };
+            if WITH_BACKING.contains(&layer.driver) {
+                node["backing"] = match below_size {
+                    Some(size) if layer.extents.is_empty() => nodes.behind_file(below, size)?,
+                    _ => below,
+                };
+            }
+            (below, below_size) = (node, layer.size);
+        }
+        Ok(Self { argument: format!("json:{below}"), ..nodes })
+    }
+
+    /// QEMU resolves the backing file's name in a header, unless the backing node has a file name of its own.
+    fn behind_file(&mut self, backing: Value, size: u64) -> Result<Value, ImageConvertError> {
+        let filename = self.memory_file(&empty_qcow2::qcow2(size.next_multiple_of(SECTOR)))?;
+        let mut node =
+            json!({ "driver": "qcow2", "file": { "driver": "file", "locking": "off", "filename": filename } });
+        node["backing"] = backing;
+        Ok(node)
+    }
+
+    /// QEMU opens an extent only by the path in the descriptor. So it gets a descriptor of our own, which names an empty
+    /// qcow2 for each extent, and the real extent as the backing file of that.
+    fn join_extents(&mut self, layer: &Layer) -> Result<Value, ImageConvertError> {
+        let id = layer.content_id.unwrap_or_default();
+        let parent_id = layer.parent.as_ref().and_then(|parent| parent.content_id).unwrap_or(NO_PARENT);
+        let mut descriptor = format!("version=1\nCID={id:08x}\nparentCID={parent_id:08x}\ncreateType=\"vmfs\"\n");
+        let mut extents = Vec::new();
+        for (extent, file) in &layer.extents {
+            let (path, sectors) =
+                (self.memory_file(&empty_qcow2::qcow2(file.bytes.next_multiple_of(SECTOR)))?, extent.bytes / SECTOR);
+            let _ = match extent.kind {
+                ExtentKind::Flat(offset) => writeln!(descriptor, "RW {sectors} FLAT \"{path}\" {}", offset / SECTOR),
+                ExtentKind::Sparse => writeln!(descriptor, "RW {sectors} SPARSE \"{path}\""),
+                ExtentKind::SeSparse => writeln!(descriptor, "RW {sectors} SESPARSE \"{path}\""),
+            };
+            extents.push(json!({ "driver": "qcow2", "file": { "locking": "off" }, "backing": self.connect(file)? }));
+        }
+        let file = json!({ "driver": "file", "locking": "off", "filename": self.memory_file(descriptor.as_bytes())? });
+        Ok(json!({ "driver": "vmdk", "file": file, "extents": extents }))
+    }
+
+    fn connect(&mut self, file: &FileSlice) -> Result<Value, ImageConvertError> {
+        let (ours, theirs): (_, OwnedFd) = socket_pair()?;
+        fcntl_setfd(&theirs, FdFlags::empty()).map_err(ImageConvertError::io("passing a socket"))?;
+        let node = nbd_node(theirs.as_raw_fd());
+        self.inherited.push(theirs);
+        self.served.push((ours, FileDisk::new(file.clone())));
+        Ok(node)
+    }
+
+    /// The path at which `qemu-img` finds these bytes.
+    fn memory_file(&mut self, content: &[u8]) -> Result<String, ImageConvertError> {
+        let create = || -> io::Result<File> {
+            let mut file = File::from(memfd_create("pollux-vmdk", MemfdFlags::empty())?);
+            file.write_all(content).map(|()| file)
+        };
+        let file = create().map_err(ImageConvertError::io("describing the disk"))?;
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        self.inherited.push(file.into());
+        Ok(path)
+    }
+
+    /// The output of `qemu-img info`.
+    pub(super) async fn inspect(self, tool: &QemuImg) -> Result<Vec<u8>, QemuImgError> {
+        let (argument, stop) = (self.argument.clone(), CancellationToken::new());
+        self.serve_during(tool.inspect(&["info", "--output=json", &argument], Stdio::null()), &stop).await
+    }
+
+    /// Writes the disk's data to `target`.
+    pub(super) async fn convert(
+        self,
+        tool: &QemuImg,
+        target: &mut impl BlockBackend,
+    ) -> Result<QemuImgExit, ImageConvertError> {
+        let (ours, theirs) = socket_pair()?;
+        let (source, output, stop) =
+            (self.argument.clone(), block_node(DiskImageFormat::Raw, 1), CancellationToken::new());
+        let (arguments, options) =
+            (["convert", "-n", "--target-is-zero", "-O", "raw", &source, &output], serve_options(false));
+        let converting = self.serve_during(tool.run(tool.limits, &arguments, (Stdio::null(), theirs)), &stop);
+        Ok(tokio::join!(converting, serve(ours, target, &options, &stop)).0?)
+    }
+
+    async fn serve_during<T>(self, work: impl Future<Output = T>, stop: &CancellationToken) -> T {
+        let options = &serve_options(true);
+        let serving = self
+            .served
+            .into_iter()
+            .map(|(socket, mut disk)| async move { serve(socket, &mut disk, options, stop).await });
+        let working = async {
+            let _guard = stop.drop_guard_ref();
+            work.await
+        };
+        tokio::join!(working, join_all(serving)).0
+    }
+}

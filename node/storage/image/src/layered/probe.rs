@@ -1,0 +1,189 @@
+//! Recognises the format of one layer of a disk, and opens its extents. Blocks.
+
+use super::{
+    FILES_MAX, NamedFile, ReferencedFiles,
+    vmdk_descriptor::{self, ExtentKind, VmdkDescriptor, VmdkExtent, malformed},
+    watched_file::{ReadFailure, watch},
+};
+use crate::{
+    archive::tar_entries::decode,
+    detect,
+    file_slice::{FileSlice, ImageReadError},
+    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, SECTOR, be32, le64},
+    import_source::ImportSourceError,
+};
+
+/// The formats that only `qemu-img` parses: the offset and the bytes of the magic number, the driver, and whether the
+/// file is [guarded](watch). QEMU's drivers for VHD and VHDX notice a truncation themselves.
+const OTHER_FORMATS: [(usize, &[u8], &str, bool); 9] = [
+    (0, b"vhdxfile", "vhdx", false),
+    (0, b"conectix", "vpc", false),
+    (64, b"\x7f\x10\xda\xbe", "vdi", true),
+    (0, b"QED\0", "qed", true),
+    (0, b"QFI\xfb\0\0\0\x01", "qcow", true),
+    (0, b"WithoutFreeSpace", "parallels", true),
+    (0, b"WithouFreSpacExt", "parallels", true),
+    (0, b"Bochs Virtual HD Image", "bochs", true),
+    (0, b"#!/bin/sh\n#V2.0 Format\n", "cloop", true),
+];
+/// The disk type of a VHD that holds only the changes to its parent. QEMU would read it without the parent.
+const DIFFERENCING_VHD: u32 = 4;
+
+/// A snapshot, or the base of a disk.
+#[derive(Debug)]
+pub(super) struct Layer {
+    pub(super) file: NamedFile,
+    /// QEMU's name for the format.
+    pub(super) driver: &'static str,
+    /// In bytes. `None`: `qemu-img` has to tell this, and the parent.
+    pub(super) size: Option<u64>,
+    pub(super) parent: Option<Parent>,
+    /// The content ID of a VMDK.
+    pub(super) content_id: Option<u32>,
+    /// The extents of a VMDK whose `file` is only the descriptor, or that has a parent.
+    pub(super) extents: Vec<(VmdkExtent, FileSlice)>,
+    /// Its files whose tables we can check.
+    pub(super) tables: Vec<(NamedFile, ImageHeader)>,
+    pub(super) is_iso: bool,
+}
+
+/// The reference of a layer to the one below it.
+#[derive(Debug, Clone)]
+pub(super) struct Parent {
+    pub(super) name: String,
+    pub(super) is_raw: bool,
+    pub(super) content_id: Option<u32>,
+}
+
+impl Layer {
+    fn new(file: NamedFile, driver: &'static str, size: Option<u64>) -> Self {
+        Self {
+            file,
+            driver,
+            size,
+            parent: None,
+            content_id: None,
+            extents: Vec::new(),
+            tables: Vec::new(),
+            is_iso: false,
+        }
+    }
+
+    fn vmdk(file: NamedFile, size: u64, descriptor: &VmdkDescriptor) -> Self {
+        let parent = descriptor.parent.clone().map(|(name, id)| Parent { name, is_raw: false, content_id: Some(id) });
+        Self { parent, content_id: Some(descriptor.content_id), ..Self::new(file, "vmdk", Some(size)) }
+    }
+}
+
+/// Opens a layer of at most `files_max` files.
+pub(super) fn open(
+    references: &dyn ReferencedFiles,
+    failure: &ReadFailure,
+    file: NamedFile,
+    is_raw: bool,
+    files_max: usize,
+) -> Result<Layer, ImportSourceError> {
+    let path = file.path.clone();
+    let refuse = |refusal| ImportSourceError::at(&path, refusal);
+    let too_many = || refuse(ImageRefusal::TooManyFiles { max: FILES_MAX });
+    let head = file.data.head(HEAD_BYTES).map_err(|error| ImportSourceError::at(&path, error))?;
+    if files_max == 0 {
+        return Err(too_many());
+    }
+    if is_raw {
+        let size = file.data.bytes;
+        return Ok(Layer::new(watch(file, head, false, failure), "raw", Some(size)));
+    }
+    if !vmdk_descriptor::is_descriptor(&head) {
+        return single_file(file, head, failure).map_err(|error| ImportSourceError::at(&path, error));
+    }
+    if head.len() == HEAD_BYTES {
+        return Err(refuse(malformed("its descriptor is too long")));
+    }
+    let descriptor = vmdk_descriptor::parse(&decode(&head)).map_err(refuse)?;
+    if descriptor.extents.len() >= files_max {
+        return Err(too_many());
+    }
+    let size = descriptor.extents.iter().fold(0, |sum: u64, extent| sum.saturating_add(extent.bytes));
+    let mut layer = Layer::vmdk(file, size, &descriptor);
+    for extent in descriptor.extents {
+        let file = references.open(&path, &extent.file)?;
+        let path = file.path.clone();
+        add_extent(&mut layer, extent, file, failure).map_err(|error| ImportSourceError::at(&path, error))?;
+    }
+    Ok(layer)
+}
+
+fn add_extent(
+    layer: &mut Layer,
+    extent: VmdkExtent,
+    file: NamedFile,
+    failure: &ReadFailure,
+) -> Result<(), ImageReadError> {
+    let head = file.data.head(512)?;
+    let (bytes, is_hosted) = (file.data.bytes, extent.kind == ExtentKind::Sparse && head.starts_with(b"KDMV"));
+    match extent.kind {
+        ExtentKind::Flat(offset) if offset.saturating_add(extent.bytes) > bytes => {
+            return Err(ImageRefusal::Truncated { bytes }.into());
+        }
+        // Without a capacity, QEMU takes it for another descriptor, and opens the files that it names.
+        ExtentKind::Sparse if is_hosted && le64(&head, 12) != Some(extent.bytes / SECTOR) || extent.bytes == 0 => {
+            return Err(malformed("its size differs from that in the descriptor").into());
+        }
+        ExtentKind::Sparse if !is_hosted && !head.starts_with(b"COWD") => {
+            return Err(malformed("its magic number is wrong").into());
+        }
+        ExtentKind::Flat(_) | ExtentKind::Sparse | ExtentKind::SeSparse => {}
+    }
+    let file = watch(file, head, !is_hosted && !matches!(extent.kind, ExtentKind::Flat(_)), failure);
+    let header = ImageHeader { format: DiskImageFormat::Vmdk, size: extent.bytes };
+    layer.tables.extend(is_hosted.then(|| (file.clone(), header)));
+    layer.extents.push((extent, file.data));
+    Ok(())
+}
+
+fn single_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) -> Result<Layer, ImageReadError> {
+    let is_format = |(at, magic, ..): &(usize, &[u8], _, _)| head.get(*at..).is_some_and(|it| it.starts_with(magic));
+    if let Some((.., driver, is_guarded)) = OTHER_FORMATS.into_iter().find(is_format) {
+        if driver == "vpc" && be32(&head, 60) == Some(DIFFERENCING_VHD) {
+            let (what, advice) = ("a differencing VHD", "delete the VM's checkpoints in Hyper-V, which merges it");
+            return Err(ImageRefusal::Unsupported { what, advice }.into());
+        }
+        return Ok(Layer::new(watch(file, head, is_guarded, failure), driver, None));
+    }
+    let mut trailer = [0; 4];
+    if file.data.read_at(&mut trailer, file.data.bytes.saturating_sub(SECTOR))? == 4 && trailer == *b"koly" {
+        return Ok(Layer::new(watch(file, head, false, failure), "dmg", None));
+    }
+    let format;
+    (format, file.data) = detect::disk_format(file.data, &head)?;
+    head.truncate(usize::try_from(file.data.bytes).unwrap_or(usize::MAX));
+    let (size, descriptor) = match format {
+        DiskImageFormat::Raw => (file.data.bytes, None),
+        DiskImageFormat::Qcow2 => (header::qcow2_layer(&head)?, None),
+        DiskImageFormat::Vmdk => {
+            let (size, text) = header::vmdk_layer(&head)?;
+            if text.first() == Some(&0) {
+                return Err(ImageRefusal::SplitVmdk.into());
+            }
+            (size, Some(vmdk_descriptor::parse(&decode(text))?))
+        }
+    };
+    let is_iso = format == DiskImageFormat::Raw && matches!(head.get(32_769..32_774), Some(b"CD001" | b"BEA01"));
+    if is_iso {
+        detect::check_iso(file.data.clone())?;
+    }
+    let file = watch(file, head, false, failure);
+    let tables = vec![(file.clone(), ImageHeader { format, size })];
+    let layer = match descriptor {
+        Some(descriptor) if descriptor.extents.len() > 1 => return Err(ImageRefusal::ExternalFiles.into()),
+        // As an extent of our own descriptor, so that QEMU does not look for the parent itself.
+        Some(descriptor) if descriptor.parent.is_some() => {
+            let extent = VmdkExtent { bytes: size, kind: ExtentKind::Sparse, file: String::new() };
+            Layer { extents: vec![(extent, file.data.clone())], ..Layer::vmdk(file, size, &descriptor) }
+        }
+        Some(descriptor) => Layer::vmdk(file, size, &descriptor),
+        None => Layer::new(file, format.as_str(), (format == DiskImageFormat::Raw).then_some(size)),
+    };
+    Ok(Layer { tables, is_iso, ..layer })
+}

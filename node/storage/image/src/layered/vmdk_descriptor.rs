@@ -1,0 +1,92 @@
+//! Parses the text descriptor of a VMDK (VMware's "Virtual Disk Format 5.0", "The Descriptor File"). Pure.
+
+use crate::header::{DiskImageFormat, ImageRefusal, SECTOR};
+
+/// The content ID that stands for no parent.
+pub(super) const NO_PARENT: u32 = u32::MAX;
+
+/// The settings that determine the disk's content.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct VmdkDescriptor {
+    /// Changes whenever the disk is written.
+    pub(super) content_id: u32,
+    /// The file of the parent, and the content ID that it must have.
+    pub(super) parent: Option<(String, u32)>,
+    pub(super) extents: Vec<VmdkExtent>,
+}
+
+/// A part of the disk, in a file of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct VmdkExtent {
+    pub(super) bytes: u64,
+    pub(super) kind: ExtentKind,
+    pub(super) file: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExtentKind {
+    /// Raw data, from this byte of the file on.
+    Flat(u64),
+    /// A sparse extent of Workstation, or a snapshot on VMFS 5.
+    Sparse,
+    /// A snapshot on VMFS 6.
+    SeSparse,
+}
+
+/// True if a file that begins with `head` is a descriptor.
+pub(super) fn is_descriptor(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(&head[..head.len().min(512)]).to_ascii_lowercase();
+    let text = text.trim_start_matches('\u{feff}').trim_start();
+    text.starts_with("# disk descriptorfile") || (text.starts_with("version") && text.contains("createtype"))
+}
+
+pub(crate) fn parse(text: &str) -> Result<VmdkDescriptor, ImageRefusal> {
+    let (mut descriptor, mut parent, mut parent_id) = (VmdkDescriptor::default(), None, NO_PARENT);
+    let content_id = |value| u32::from_str_radix(value, 16).map_err(|_| malformed("its CID is invalid"));
+    for line in text.split('\0').next().unwrap_or_default().split(['\r', '\n']).map(str::trim) {
+        let (first, rest) = line.split_once(char::is_whitespace).unwrap_or_default();
+        if ["RW", "RDONLY", "NOACCESS"].iter().any(|access| access.eq_ignore_ascii_case(first)) {
+            descriptor.extents.push(extent(rest)?);
+        } else if let Some((key, value)) = line.split_once('=') {
+            let value = value.trim().trim_matches('"');
+            match key.trim().to_ascii_lowercase().as_str() {
+                "cid" => descriptor.content_id = content_id(value)?,
+                "parentcid" => parent_id = content_id(value)?,
+                "parentfilenamehint" if !value.is_empty() => parent = Some(value.to_owned()),
+                "encryption.keysafe" | "keysafe" | "keyid" => return Err(ImageRefusal::Encrypted),
+                _ => {}
+            }
+        }
+    }
+    if parent.is_none() && parent_id != NO_PARENT {
+        return Err(malformed("it is a snapshot that does not name its parent"));
+    }
+    if descriptor.extents.is_empty() {
+        return Err(malformed("its descriptor lists no extent"));
+    }
+    Ok(VmdkDescriptor { parent: parent.map(|name| (name, parent_id)), ..descriptor })
+}
+
+/// Parses `SECTORS TYPE "FILE" [OFFSET]`.
+fn extent(line: &str) -> Result<VmdkExtent, ImageRefusal> {
+    let invalid = || malformed("an extent in its descriptor is invalid");
+    let bytes = |sectors: &str| sectors.parse::<u64>().ok().and_then(|it| it.checked_mul(SECTOR)).ok_or_else(invalid);
+    let mut parts = line.split('"');
+    let mut words = parts.next().unwrap_or_default().split_whitespace();
+    let (size, kind) = words.next().zip(words.next()).ok_or_else(invalid)?;
+    let (file, offset) = (parts.next(), parts.next().and_then(|rest| rest.split_whitespace().next()));
+    let kind = match kind.to_ascii_uppercase().as_str() {
+        "FLAT" | "VMFS" => ExtentKind::Flat(offset.map_or(Ok(0), bytes)?),
+        "SPARSE" | "VMFSSPARSE" => ExtentKind::Sparse,
+        "SESPARSE" => ExtentKind::SeSparse,
+        _ => {
+            let (what, advice) = ("a raw device mapping or a vSAN object", "export the VM as an OVF, and import that");
+            return Err(ImageRefusal::Unsupported { what, advice });
+        }
+    };
+    Ok(VmdkExtent { bytes: bytes(size)?, kind, file: file.ok_or_else(invalid)?.to_owned() })
+}
+
+pub(super) fn malformed(reason: &'static str) -> ImageRefusal {
+    ImageRefusal::Malformed { format: DiskImageFormat::Vmdk, reason }
+}

@@ -1,0 +1,215 @@
+//! Parses the description of a VM, as other hypervisors write it. Pure.
+//!
+//! The format is recognised by the content. Names have no letter case, and unknown settings are ignored.
+
+mod libvirt;
+mod ovf;
+mod proxmox;
+pub(crate) mod storage;
+#[cfg(test)]
+mod tests;
+mod text;
+mod vmx;
+mod xml;
+
+/// Maximum size of a description. OVF descriptors with licences in many languages reach a megabyte.
+pub const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of disks and of NICs. The cluster has lower limits, and names them.
+const DEVICES_MAX: usize = 256;
+
+/// A VM as its description has it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SourceVm {
+    /// Its name, in any alphabet.
+    pub name: String,
+    /// Number of vCPUs.
+    pub vcpus: Option<u32>,
+    /// Memory, in MiB.
+    pub memory_mib: Option<u64>,
+    /// It boots by UEFI.
+    pub uefi: bool,
+    /// With Secure Boot.
+    pub secure_boot: bool,
+    /// It has a TPM.
+    pub tpm: bool,
+    /// Its guest is Windows.
+    pub windows: bool,
+    /// Its SMBIOS UUID, as the guest displays it.
+    pub uuid: Option<String>,
+    /// Its disks, the boot disk first.
+    pub disks: Vec<SourceDisk>,
+    /// Its NICs.
+    pub nics: Vec<SourceNic>,
+    /// Its tags.
+    pub tags: Vec<String>,
+    /// Its notes.
+    pub notes: String,
+    /// The devices and settings that Pollux does not have.
+    pub unsupported: Vec<String>,
+    /// A file that exists while it runs, relative to the description. `{file}` is the description's name, and `{stem}`
+    /// the same without the extension. Empty: none.
+    pub(crate) running_marker: String,
+}
+
+/// A disk of a source VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SourceDisk {
+    /// Its name in the description, such as `scsi0:1`.
+    pub slot: String,
+    /// The location of its data.
+    pub content: DiskContent,
+    /// Its size according to the description, in bytes.
+    pub size: Option<u64>,
+    /// The description says that it is raw.
+    pub is_raw: bool,
+    /// Its controller.
+    pub bus: DiskBus,
+    /// Its serial number.
+    pub serial: Option<String>,
+}
+
+/// The controller of a disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DiskBus {
+    /// IDE, SATA, NVMe, or SCSI other than virtio.
+    #[default]
+    Emulated,
+    /// virtio-scsi.
+    VirtioScsi,
+    /// virtio-blk.
+    Virtio,
+}
+
+impl DiskBus {
+    /// True if a guest that has booted from this bus boots from virtio-blk. The initramfs of a Linux with virtio-scsi has
+    /// both drivers, but Windows boots only with the one that it has used.
+    #[must_use]
+    pub fn implies_virtio_blk(self, windows: bool) -> bool {
+        self == Self::Virtio || (self == Self::VirtioScsi && !windows)
+    }
+}
+
+/// The location of a disk's data.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum DiskContent {
+    /// It has none.
+    #[default]
+    Blank,
+    /// A file or a device.
+    File(String),
+    /// A volume of the hypervisor's storage.
+    Volume(StorageVolume),
+    /// It cannot be read, for this reason.
+    Unavailable(String),
+}
+
+/// A volume of a libvirt pool or of a Proxmox storage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StorageVolume {
+    pub(crate) is_proxmox: bool,
+    pub(crate) storage: String,
+    pub(crate) name: String,
+}
+
+/// A NIC of a source VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SourceNic {
+    /// The name of its port group, network or bridge.
+    pub network: String,
+    /// Its MAC address.
+    pub mac: Option<String>,
+    /// Its untagged VLAN.
+    pub vlan: Option<u16>,
+    /// The VLANs that its guest tags, such as `10-30,40`.
+    pub trunk: Option<String>,
+    /// Its MTU, in bytes.
+    pub mtu: Option<u32>,
+    /// It is a virtio device.
+    pub virtio: bool,
+}
+
+/// A description is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum DescriptionError {
+    #[error("it is larger than 4 MiB")]
+    TooLarge,
+    #[error("it is not well-formed XML (line {0})")]
+    Xml(usize),
+    #[error("it is XML, but neither an OVF descriptor nor a libvirt domain")]
+    UnknownXml,
+    #[error("it is an archive without an OVF descriptor; unpack it, and import the description or the disk")]
+    NoDescriptor,
+    #[error("it describes no VM")]
+    NoVm,
+    #[error("it has the VMs {}; choose one with --system NAME", .0.join(", "))]
+    SeveralVms(Vec<String>),
+    #[error("its {setting} is {value:?}, which is not valid")]
+    Value { setting: &'static str, value: String },
+    #[error("the disk {0:?} is not listed in its DiskSection or References")]
+    DanglingReference(String),
+    #[error("it has more than {DEVICES_MAX} disks or NICs")]
+    TooManyDevices,
+    #[error("it is {0}, and Pollux runs only x86 VMs")]
+    NotX86(String),
+    #[error("it is encrypted; decrypt the VM in VMware first")]
+    Encrypted,
+}
+
+impl DescriptionError {
+    fn value(setting: &'static str, value: &str) -> Self {
+        Self::Value { setting, value: value.chars().take(64).collect() }
+    }
+}
+
+impl SourceVm {
+    pub(crate) fn of_disk(path: &std::path::Path) -> Self {
+        let content = DiskContent::File(path.to_string_lossy().into_owned());
+        Self { disks: vec![SourceDisk { slot: "image".into(), content, ..SourceDisk::default() }], ..Self::default() }
+    }
+
+    /// Records something that is not carried over, once.
+    fn skip(&mut self, what: impl Into<String>) {
+        let what = what.into();
+        if !self.unsupported.contains(&what) && self.unsupported.len() < DEVICES_MAX {
+            self.unsupported.push(what);
+        }
+    }
+
+    /// Adds the warning for a NIC whose link is down.
+    fn note_disconnected(&mut self, is_disconnected: bool, network: &str) {
+        if is_disconnected {
+            self.skip(format!(
+                "that its NIC on {network:?} is disconnected; to keep it off the network, map it to `none`"
+            ));
+        }
+    }
+}
+
+/// Parses the first [`DESCRIPTION_BYTES_MAX`] + 1 bytes of a file. `None`: it is not a description. `system` selects one
+/// VM of an OVF that has several.
+///
+/// # Errors
+/// See [`DescriptionError`].
+pub fn parse(bytes: &[u8], system: Option<&str>) -> Result<Option<SourceVm>, DescriptionError> {
+    let Some(text) = text::decode(bytes) else { return Ok(None) };
+    let is_xml = text.trim_start().starts_with('<') && !text.starts_with("<<<");
+    let is_description = is_xml || vmx::is_vmx(&text) || proxmox::is_proxmox(&text);
+    let vm = if !is_description {
+        return Ok(None);
+    } else if bytes.len() > DESCRIPTION_BYTES_MAX {
+        return Err(DescriptionError::TooLarge);
+    } else if is_xml {
+        let root = xml::parse(&text)?;
+        match root.name.as_str() {
+            "envelope" => ovf::parse(&root, system)?,
+            "domain" => libvirt::parse(&root)?,
+            _ => return Err(DescriptionError::UnknownXml),
+        }
+    } else if vmx::is_vmx(&text) {
+        vmx::parse(&text)?
+    } else {
+        proxmox::parse(&text)?
+    };
+    if vm.disks.len().max(vm.nics.len()) > DEVICES_MAX { Err(DescriptionError::TooManyDevices) } else { Ok(Some(vm)) }
+}

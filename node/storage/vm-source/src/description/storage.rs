@@ -1,0 +1,63 @@
+//! Finds the file or device of a volume in its hypervisor's storage configuration.
+
+use super::{StorageVolume, text, xml};
+
+/// A volume has no path.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum StorageError {
+    #[error("the storage {0} is not configured on that host")]
+    Unknown(String),
+    #[error("its storage has the type {0}; map the volume to a device, or export it to a file")]
+    Unsupported(String),
+}
+
+/// The file that configures the volume's storage.
+pub(crate) fn configuration_of(volume: &StorageVolume) -> String {
+    if volume.is_proxmox {
+        "/etc/pve/storage.cfg".to_owned()
+    } else {
+        format!("/etc/libvirt/storage/{}.xml", volume.storage)
+    }
+}
+
+pub(crate) fn path_of(volume: &StorageVolume, configuration: &[u8]) -> Result<String, StorageError> {
+    let text = text::decode(configuration).unwrap_or_default();
+    if volume.is_proxmox {
+        return proxmox_path(volume, &text);
+    }
+    let pool = xml::parse(&text).map_err(|_| StorageError::Unknown(volume.storage.clone()))?;
+    match pool.child("target").child("path").text() {
+        "" => Err(StorageError::Unsupported(pool.attribute("type").to_owned())),
+        directory => Ok(format!("{directory}/{}", volume.name)),
+    }
+}
+
+/// `storage.cfg` has a section `TYPE: NAME` for each storage, with indented lines of `key value`.
+fn proxmox_path(StorageVolume { storage, name, .. }: &StorageVolume, text: &str) -> Result<String, StorageError> {
+    let mut lines = text.lines();
+    let section = lines.find_map(|line| {
+        line.split_once(':').filter(|(kind, it)| it.trim() == storage && !kind.starts_with(['#', ' ', '\t']))
+    });
+    let kind = match section {
+        Some((kind, _)) => kind,
+        None if storage == "local" => return Ok(format!("/var/lib/vz/images/{name}")),
+        None => return Err(StorageError::Unknown(storage.clone())),
+    };
+    let settings: Vec<_> = lines
+        .take_while(|line| line.starts_with([' ', '\t']))
+        .filter_map(|line| line.trim().split_once(char::is_whitespace))
+        .collect();
+    let get = |name| settings.iter().find(|(key, _)| *key == name).map(|(_, value)| value.trim());
+    // A linked clone is `BASE/CLONE`, or in a directory `ID/BASE/ID/CLONE`.
+    let last = |count: usize| name.rmatch_indices('/').nth(count - 1).map_or(name.as_str(), |(at, _)| &name[at + 1..]);
+    let directory = get("path").map_or_else(|| format!("/mnt/pve/{storage}"), str::to_owned);
+    match (kind, get("vgname"), get("pool")) {
+        ("lvm" | "lvmthin", Some(group), _) => Ok(format!("/dev/{group}/{}", last(1))),
+        ("zfspool", _, Some(pool)) => Ok(format!("/dev/zvol/{pool}/{}", last(1))),
+        ("btrfs", ..) if name.ends_with(".raw") => {
+            Ok(format!("{directory}/images/{}/disk.raw", last(2).trim_end_matches(".raw")))
+        }
+        ("dir" | "nfs" | "cifs" | "glusterfs" | "btrfs", ..) => Ok(format!("{directory}/images/{}", last(2))),
+        _ => Err(StorageError::Unsupported(kind.to_owned())),
+    }
+}

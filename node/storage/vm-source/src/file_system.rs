@@ -1,0 +1,91 @@
+//! The places where a source VM's files can be: this host, another one, or an archive.
+
+use std::{
+    fs::{self, File},
+    io::{self, Seek as _, SeekFrom},
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
+    path::{Component, Path, PathBuf},
+};
+
+use pollux_image::{ArchiveEntry, FileSlice};
+
+/// The properties of a file that reveal a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FileStatus {
+    pub(crate) kind: FileKind,
+    pub(crate) bytes: u64,
+    /// In nanoseconds, or in seconds.
+    pub(crate) modified: i128,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileKind {
+    Regular,
+    BlockDevice,
+    Other,
+}
+
+/// A read-only file system. All methods block.
+pub(crate) trait FileSystem: Send + Sync {
+    /// The absolute path, without symbolic links.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+    fn status(&self, path: &Path) -> io::Result<FileStatus>;
+    /// Opens a regular file or a block device.
+    fn open(&self, path: &Path) -> io::Result<FileSlice>;
+}
+
+/// The files of this host.
+pub(crate) struct LocalFiles;
+
+impl FileSystem for LocalFiles {
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        path.canonicalize()
+    }
+
+    fn status(&self, path: &Path) -> io::Result<FileStatus> {
+        let meta = fs::metadata(path)?;
+        let kind = match meta.file_type() {
+            kind if kind.is_file() => FileKind::Regular,
+            kind if kind.is_block_device() => FileKind::BlockDevice,
+            _ => FileKind::Other,
+        };
+        let modified = i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec());
+        Ok(FileStatus { kind, bytes: meta.len(), modified })
+    }
+
+    fn open(&self, path: &Path) -> io::Result<FileSlice> {
+        let mut file = File::open(path)?;
+        let bytes = file.seek(SeekFrom::End(0))?;
+        Ok(FileSlice::new(file, bytes))
+    }
+}
+
+/// The files of an archive, as if its path were a directory.
+pub(crate) struct ArchivedFiles {
+    pub(crate) path: PathBuf,
+    pub(crate) entries: Vec<ArchiveEntry>,
+}
+
+impl ArchivedFiles {
+    /// Archives that were made on Windows differ from their descriptors in letter case.
+    fn find(&self, path: &Path) -> io::Result<&ArchiveEntry> {
+        let parts = path.strip_prefix(&self.path).map_err(|_| io::ErrorKind::NotFound)?.components();
+        let name: PathBuf = parts.filter(|part| *part != Component::CurDir).collect();
+        let by = |same: fn(&str, &str) -> bool| self.entries.iter().find(|it| same(&it.name, &name.to_string_lossy()));
+        by(str::eq).or_else(|| by(str::eq_ignore_ascii_case)).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
+impl FileSystem for ArchivedFiles {
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(self.path.join(&self.find(path)?.name))
+    }
+
+    fn status(&self, path: &Path) -> io::Result<FileStatus> {
+        Ok(FileStatus { kind: FileKind::Regular, bytes: self.find(path)?.data.bytes(), modified: 0 })
+    }
+
+    fn open(&self, path: &Path) -> io::Result<FileSlice> {
+        Ok(self.find(path)?.data.clone())
+    }
+}

@@ -1,0 +1,321 @@
+//! Finds the description of a VM, and opens its disks.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use pollux_image::{
+    ArchiveEntry, FileSlice, ImageConvertError, ImportSourceError, LayeredImage, NamedFile, QemuImg,
+    ReferencedFiles as _, archive_entries, decompress, is_compressed, verify_with_manifest,
+};
+
+use crate::{
+    description::{self, DESCRIPTION_BYTES_MAX, DiskContent, SourceDisk, SourceVm, storage},
+    error::SourceError,
+    file_access::FileAccess,
+    file_system::{ArchivedFiles, FileSystem, LocalFiles},
+    sftp::{SftpFiles, SshLocation},
+};
+
+/// Maximum size of an unpacked file, in bytes: that of a volume.
+const UNPACKED_BYTES_MAX: u64 = 16 << 40;
+/// Maximum number of chunks of a file in an OVF package.
+const CHUNKS_MAX: usize = 512;
+/// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
+const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
+
+/// A VM of another hypervisor, or a single disk image.
+pub struct VmSource {
+    /// Its description. For a disk image it has only a name and that disk.
+    pub vm: SourceVm,
+    /// True if there is a description.
+    pub is_described: bool,
+    files: Arc<SourceFiles>,
+}
+
+/// The files of a source.
+struct SourceFiles {
+    tool: QemuImg,
+    /// The host's files, including the one that the user named.
+    host: Arc<FileAccess>,
+    /// The same, or the files in the archive.
+    access: Arc<FileAccess>,
+    /// The description, or the disk image.
+    main: NamedFile,
+    manifest: Option<NamedFile>,
+    /// As in the description.
+    running_marker: String,
+}
+
+/// A disk whose first file is open.
+pub struct DiskSource {
+    files: Arc<SourceFiles>,
+    access: Arc<FileAccess>,
+    file: NamedFile,
+    /// The files that the manifest has to list: the disk, or its chunks.
+    listed: Vec<NamedFile>,
+    is_raw: bool,
+    /// True if it has to be unpacked before it can be read.
+    pub is_compressed: bool,
+}
+
+/// A disk whose files are all open.
+pub struct OpenDisk {
+    /// Its content.
+    pub image: LayeredImage,
+    source: Arc<DiskSource>,
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SourceError> + Send + 'static,
+) -> Result<T, SourceError> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+fn read_text(file: &NamedFile) -> Result<Vec<u8>, ImportSourceError> {
+    file.data
+        .head(DESCRIPTION_BYTES_MAX + 1)
+        .map_err(|source| ImportSourceError::Read { path: file.path.clone(), source })
+}
+
+impl VmSource {
+    /// Reads the description at a path or an `ssh://` URL. `system` selects one VM of an OVF that has several.
+    ///
+    /// # Errors
+    /// See [`SourceError`].
+    pub async fn open(tool: QemuImg, location: &str, system: Option<String>) -> Result<Self, SourceError> {
+        let (files, path): (Arc<dyn FileSystem>, _) = match SshLocation::parse(location)? {
+            Some(SshLocation { host, path }) => (Arc::new(SftpFiles::connect(&host).await?), path),
+            None => (Arc::new(LocalFiles), PathBuf::from(location)),
+        };
+        blocking(move || {
+            let mut files = SourceFiles::open(tool, files, &path)?;
+            let described = description::parse(&read_text(&files.main)?, system.as_deref());
+            let described =
+                described.map_err(|reason| SourceError::Description { path: files.main.path.clone(), reason })?;
+            let stem = files.main.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            let (is_described, mut vm) =
+                (described.is_some(), described.unwrap_or_else(|| SourceVm::of_disk(&files.main.path)));
+            if vm.name.is_empty() {
+                vm.name.clone_from(&stem);
+            }
+            if files.main.path.extension().is_some_and(|it| it.eq_ignore_ascii_case("ovf")) {
+                let beside = || files.access.open(&files.main.path, &format!("{stem}.mf")).ok();
+                files.manifest = files.manifest.clone().or_else(beside);
+            }
+            files.running_marker.clone_from(&vm.running_marker);
+            Ok(Self { vm, is_described, files: Arc::new(files) })
+        })
+        .await
+    }
+
+    /// Refuses a VM that its hypervisor has marked as running.
+    ///
+    /// # Errors
+    /// [`SourceError::Running`].
+    pub async fn check_stopped(&self) -> Result<(), SourceError> {
+        let files = self.files.clone();
+        blocking(move || files.check_stopped()).await
+    }
+
+    /// Finds the disk with this index; `None` if it is blank. `replacement` is a file on the same host to use instead.
+    ///
+    /// # Errors
+    /// See [`SourceError`].
+    pub async fn find_disk(
+        &self,
+        index: usize,
+        replacement: Option<PathBuf>,
+        all_raw: bool,
+    ) -> Result<Option<DiskSource>, SourceError> {
+        let (files, disk, is_described) = (self.files.clone(), self.vm.disks[index].clone(), self.is_described);
+        blocking(move || {
+            let mut is_declared_raw = disk.is_raw;
+            let (access, chunks) = match replacement {
+                Some(path) => {
+                    // A file may be an export in any format.
+                    is_declared_raw &= files
+                        .host
+                        .files
+                        .status(&path)
+                        .is_ok_and(|it| matches!(it.kind, crate::file_system::FileKind::BlockDevice));
+                    let (access, file) = FileAccess::open_named(files.host.files.clone(), &path)?;
+                    (Arc::new(access), vec![file])
+                }
+                None if !is_described => (files.access.clone(), vec![files.main.clone()]),
+                None => match files.path_of(index, &disk)? {
+                    Some(path) => {
+                        let (earlier, chunks) = (files.access.opened_paths(), files.open_chunks(&path)?);
+                        // A disk on another datastore often has the same file name as a layer of the first.
+                        if earlier.contains(&chunks[0].path) {
+                            let reason = format!("{path} was not found, or is a file of another disk");
+                            return Err(SourceError::DiskUnavailable { number: index + 1, slot: disk.slot, reason });
+                        }
+                        (files.access.clone(), chunks)
+                    }
+                    None => return Ok(None),
+                },
+            };
+            let data = match &chunks[..] {
+                [file] => file.data.clone(),
+                _ => {
+                    let chunks: Vec<_> = chunks.iter().map(|chunk| chunk.data.clone()).collect();
+                    let bytes = chunks.iter().map(FileSlice::bytes).sum();
+                    FileSlice::new(chunks, bytes)
+                }
+            };
+            let file = NamedFile { path: chunks[0].path.clone(), data };
+            let extension = file.path.extension().unwrap_or_default();
+            let is_container = is_described && CONTAINERS.iter().any(|it| extension.eq_ignore_ascii_case(it));
+            let is_raw = is_declared_raw || (all_raw && !is_container);
+            let listed = if Arc::ptr_eq(&access, &files.access) { chunks } else { Vec::new() };
+            // The first bytes of a raw disk are the guest's.
+            let is_compressed = !is_declared_raw && is_compressed(&file.path, &file.data)?;
+            Ok(Some(DiskSource { files, access, file, listed, is_raw, is_compressed }))
+        })
+        .await
+    }
+}
+
+impl SourceFiles {
+    fn open(tool: QemuImg, files: Arc<dyn FileSystem>, path: &Path) -> Result<Self, SourceError> {
+        let (host, mut main) = FileAccess::open_named(files, path)?;
+        let host = Arc::new(host);
+        let name = main.path.to_string_lossy().to_ascii_lowercase();
+        if name.contains(".ova.") || name.contains(".tar.") || name.ends_with(".tgz") || name.ends_with(".ova") {
+            main.data = decompress(&tool, &main.path, main.data, UNPACKED_BYTES_MAX)?;
+        }
+        let Some(entries) = archive_entries(&main.path, &main.data)? else {
+            return Ok(Self { tool, access: host.clone(), host, main, manifest: None, running_marker: String::new() });
+        };
+        let descriptors: Vec<_> = entries.iter().filter(|it| it.name.to_ascii_lowercase().ends_with(".ovf")).collect();
+        // Some cloud images are an archive of one disk.
+        let inner = match (&descriptors[..], &entries[..]) {
+            ([only], _) => main.path.join(&only.name),
+            ([], [only]) => main.path.join(&only.name),
+            ([], _) => {
+                return Err(SourceError::Description {
+                    path: main.path,
+                    reason: description::DescriptionError::NoDescriptor,
+                });
+            }
+            _ => return Err(SourceError::SeveralDescriptors(main.path)),
+        };
+        let manifest =
+            entries.iter().find(|it| !descriptors.is_empty() && it.name.to_ascii_lowercase().ends_with(".mf"));
+        let manifest = manifest.map(|it| NamedFile { path: main.path.join(&it.name), data: it.data.clone() });
+        let (access, main) = FileAccess::open_named(Arc::new(ArchivedFiles { path: main.path, entries }), &inner)?;
+        Ok(Self { tool, host, access: Arc::new(access), main, manifest, running_marker: String::new() })
+    }
+
+    fn check_stopped(&self) -> Result<(), SourceError> {
+        let main = &self.main.path;
+        // Every Proxmox node has the configurations of all, but only its own VMs' disks and pid files.
+        let own = main.starts_with("/etc/pve/nodes").then(|| self.access.files.resolve(Path::new("/etc/pve/local")));
+        if own.and_then(Result::ok).is_some_and(|own| !main.starts_with(own)) {
+            return Err(SourceError::OtherProxmoxNode(main.clone()));
+        }
+        let (name, stem) = (main.file_name().unwrap_or_default(), main.file_stem().unwrap_or_default());
+        let marker =
+            self.running_marker.replace("{file}", &name.to_string_lossy()).replace("{stem}", &stem.to_string_lossy());
+        // A copy of a description says nothing about the VMs of this host.
+        let applies = !marker.is_empty() && (self.access.is_trusted() || !marker.starts_with('/'));
+        let path = main.with_file_name(marker);
+        if applies && self.access.files.status(&path).is_ok() { Err(SourceError::Running(path)) } else { Ok(()) }
+    }
+
+    /// The path of a disk's file, as the description or its host's storage configuration has it.
+    fn path_of(&self, index: usize, disk: &SourceDisk) -> Result<Option<String>, SourceError> {
+        let unavailable = |reason| SourceError::DiskUnavailable { number: index + 1, slot: disk.slot.clone(), reason };
+        match &disk.content {
+            DiskContent::File(path) => Ok(Some(path.clone())),
+            DiskContent::Blank => Ok(None),
+            DiskContent::Unavailable(reason) => Err(unavailable(reason.clone())),
+            DiskContent::Volume(volume) if !self.access.is_trusted() => Ok(Some(volume.name.clone())),
+            DiskContent::Volume(volume) => {
+                let configuration = read_text(&self.access.open(&self.main.path, &storage::configuration_of(volume))?)?;
+                storage::path_of(volume, &configuration).map(Some).map_err(|error| unavailable(error.to_string()))
+            }
+        }
+    }
+
+    /// Opens a file, or the chunks into which an OVF package has split it.
+    fn open_chunks(&self, name: &str) -> Result<Vec<NamedFile>, ImportSourceError> {
+        let open = |name: &str| self.access.open(&self.main.path, name);
+        open(name).map(|file| vec![file]).or_else(|error| {
+            let mut chunks = Vec::new();
+            for number in 0..CHUNKS_MAX {
+                match open(&format!("{name}.{number:09}")) {
+                    Err(ImportSourceError::Open { source, .. }) if source.kind() == io::ErrorKind::NotFound => break,
+                    Err(_) if number == 0 => break,
+                    chunk => chunks.push(chunk?),
+                }
+            }
+            if chunks.is_empty() { Err(error) } else { Ok(chunks) }
+        })
+    }
+}
+
+impl DiskSource {
+    /// The path of its first file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.file.path
+    }
+
+    /// Opens its other files, and unpacks it if it is compressed.
+    ///
+    /// # Errors
+    /// A file is missing or refused.
+    pub async fn open(self) -> Result<OpenDisk, SourceError> {
+        let source = Arc::new(self);
+        let (tool, mut file) = (source.files.tool.clone(), source.file.clone());
+        if source.is_compressed {
+            let (tool, packed) = (tool.clone(), file.clone());
+            file.data = blocking(move || Ok(decompress(&tool, &packed.path, packed.data, UNPACKED_BYTES_MAX)?)).await?;
+        }
+        Ok(OpenDisk { image: LayeredImage::open(&tool, source.access.clone(), file, source.is_raw).await?, source })
+    }
+}
+
+impl OpenDisk {
+    /// Checks that its files are complete, and match the manifest if there is one. That reads them once.
+    ///
+    /// # Errors
+    /// A file is truncated or damaged.
+    pub async fn verify(&self) -> Result<(), SourceError> {
+        self.image.check_complete().await?;
+        let source = self.source.clone();
+        blocking(move || {
+            let Some(manifest) = &source.files.manifest else { return Ok(()) };
+            let directory = manifest.path.parent().unwrap_or(&manifest.path);
+            let entry = |file: &NamedFile| {
+                let name = file.path.strip_prefix(directory).unwrap_or(&file.path).to_string_lossy().into_owned();
+                ArchiveEntry { name, data: file.data.clone() }
+            };
+            // The descriptor is not compared: people edit it, and it is checked as it is parsed.
+            source
+                .listed
+                .iter()
+                .try_for_each(|file| Ok(verify_with_manifest(directory, &entry(manifest), &entry(file))?))
+        })
+        .await
+    }
+
+    /// Checks that none of its files has changed since it was opened.
+    ///
+    /// # Errors
+    /// [`ImportSourceError::Changed`].
+    pub async fn check_unchanged(&self) -> Result<(), SourceError> {
+        let source = self.source.clone();
+        blocking(move || {
+            // A device has no time of modification.
+            source.files.check_stopped()?;
+            let changed = source.files.host.check_unchanged().and_then(|()| source.access.check_unchanged());
+            Ok(changed.map_err(ImageConvertError::from)?)
+        })
+        .await
+    }
+}

@@ -1,0 +1,145 @@
+//! The Ansible collection and the Terraform provider, with the real tools: create, no change, drift, destroy.
+
+use std::{fs, path::PathBuf, process::Command};
+
+use pollux_system_tests::{TestCluster, guest_image::repository};
+use serde_json::{Value, json};
+
+/// A cluster, and a directory with a disk image and the files of `tests/fixtures/automation`.
+struct Workplace {
+    cluster: TestCluster,
+    dir: PathBuf,
+}
+
+impl Workplace {
+    fn new() -> Self {
+        let cluster = TestCluster::start(1);
+        let _ = cluster.reflink_pool("n1");
+        let dir = cluster.dir("n1").join("automation");
+        fs::create_dir(&dir).unwrap();
+        let this = Self { cluster, dir };
+        this.succeed("cp -r $REPOSITORY/tests/fixtures/automation/. . && qemu-img create -q -f qcow2 base.qcow2 8M");
+        this
+    }
+
+    /// The exit code and the output of a shell command.
+    fn run(&self, script: &str) -> (i32, String) {
+        let programs = TestCluster::current_binary().parent().unwrap().display().to_string();
+        let mut bash = Command::new("bash");
+        bash.args(["-c", &format!("exec 2>&1; PATH={programs}:$PATH; {script}")]).current_dir(&self.dir);
+        bash.env("REPOSITORY", repository())
+            .env("POLLUX_SOCKET", self.cluster.api("n1").0.socket())
+            .env("LC_ALL", "C.UTF-8");
+        let output = bash.output().unwrap();
+        (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    #[track_caller]
+    fn succeed(&self, script: &str) -> String {
+        let (code, output) = self.run(script);
+        assert_eq!(code, 0, "{script}: {output}");
+        output
+    }
+
+    fn json(&self, command: &str) -> Value {
+        self.cluster.run("n1", command).json()
+    }
+
+    #[track_caller]
+    fn assert_as_declared(&self) {
+        let web = self.json("vm show web");
+        assert_eq!(
+            (&web["tags"], &web["notes"], &web["desired"]),
+            (&json!(["shop"]), &json!("Zoë's \"shop\""), &json!("running"))
+        );
+        assert!(web["memory_mib"] == 64 && web["nics"][0]["mtu"] == 1400, "{web}");
+        assert!(web["disks"].as_array().unwrap().iter().any(|disk| disk["volume"] == "data"), "{web}");
+    }
+
+    #[track_caller]
+    fn assert_empty(&self) {
+        assert_eq!(
+            ["vm list", "volume list", "image list"].map(|list| self.json(list)),
+            [json!([]), json!([]), json!([])]
+        );
+    }
+}
+
+const DRIFT: &str =
+    "pollux vm stop web --force && pollux vm set web --add-tag stray --memory 96M && pollux volume detach data";
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn ansible_manages_vms_and_lists_them() {
+    let place = Workplace::new();
+    let ansible = |command: &str| {
+        place.succeed(&format!("export ANSIBLE_HOME=$PWD/home ANSIBLE_REMOTE_TEMP=$PWD/tmp; {command}"))
+    };
+    let changed = |arguments: &str| {
+        let output = ansible(&format!("ansible-playbook {arguments}"));
+        output.split("changed=").last().unwrap().split_whitespace().next().unwrap().parse::<u32>().unwrap()
+    };
+    ansible(
+        "ansible-galaxy collection install $REPOSITORY/deploy/ansible && ansible-doc pollux.cluster.{vm,volume,image,snapshot}",
+    );
+
+    assert_eq!((changed("create.yml"), changed("create.yml")), (4, 0));
+    place.assert_as_declared();
+    place.succeed("pollux vm set web --notes '{{ 6 * 7 }}'");
+    assert!(ansible("ansible -i pollux.yml tag_shop -m debug -a 'msg={{pollux_vm.notes}}'").contains("{{ 6 * 7 }}"));
+
+    place.succeed(DRIFT);
+    assert_eq!((changed("--check create.yml"), changed("create.yml"), changed("create.yml")), (1, 1, 0));
+    place.assert_as_declared();
+    assert_eq!((changed("destroy.yml"), changed("destroy.yml")), (4, 0));
+    place.assert_empty();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn opentofu_manages_and_imports_vms() {
+    let place = Workplace::new();
+    let tofu = PathBuf::from(place.succeed("$REPOSITORY/deploy/tool tofu").lines().last().unwrap());
+    let provider = TestCluster::current_binary().with_file_name("terraform-provider-pollux");
+    let overrides = format!(
+        r#"provider_installation {{\n dev_overrides {{ "local/pollux/pollux" = {:?} }}\n}}"#,
+        provider.parent().unwrap()
+    );
+    fs::write(place.dir.join("tofurc"), overrides.replace(r"\n", "\n")).unwrap();
+    let tofu = |arguments: &str| format!("TF_CLI_CONFIG_FILE=tofurc {} {arguments}", tofu.display());
+    let (apply, plan) = (tofu("apply -auto-approve -no-color"), tofu("plan -detailed-exitcode -no-color"));
+
+    // Other users of the machine must not be able to connect, and so act with the key.
+    let start = format!("exec 3< <(TF_PLUGIN_MAGIC_COOKIE=1 TMPDIR=$PWD exec {})", provider.display());
+    let look = "IFS='|' read -r _ _ kind path _ <&3; echo $kind $(stat -c %a ${path%/*}); kill $!";
+    assert_eq!(place.succeed(&format!("{start}; {look}")), "unix 700\n");
+
+    place.succeed(&apply);
+    place.assert_as_declared();
+    place.succeed(&plan);
+
+    place.succeed(DRIFT);
+    let (code, drift) = place.run(&plan);
+    assert!(
+        code == 2 && drift.contains("96 -> 64") && drift.contains("0 to add, 1 to change, 0 to destroy"),
+        "{drift}"
+    );
+    place.succeed(&apply);
+    place.assert_as_declared();
+    place.succeed(&plan);
+
+    place.succeed(&tofu("state rm pollux_volume.data pollux_image.base"));
+    assert!(place.run(&apply).1.contains("volume data exists already"));
+    place.succeed(&format!("{} && {}", tofu("import pollux_volume.data data"), tofu("import pollux_image.base base")));
+    assert!(place.succeed(&apply).contains(" 0 added"));
+
+    place.succeed("pollux vm stop web --force && pollux volume detach data && pollux vm delete web --volumes --yes");
+    assert!(place.succeed(&apply).contains(" 1 added"));
+
+    // This guest has no system that would release the disk.
+    place.succeed("pollux vm stop web --force");
+    place.succeed("sed -i -e '/^resource \"pollux_volume\"/,/^}/d' -e 's/pollux_volume.data.name//' main.tf");
+    assert!(place.succeed(&apply).contains("0 added, 1 changed, 1 destroyed"));
+    place.succeed(&tofu("destroy -auto-approve"));
+    place.assert_empty();
+}
