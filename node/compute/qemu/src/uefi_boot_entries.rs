@@ -1,29 +1,14 @@
-//! Boot entries for the usual boot loaders, in the variables of a new machine.
+//! Boot entries for Debian's boot loader, in the variables of a new machine.
 //!
 //! An imported disk arrives without the boot entry that its installer wrote, and the firmware then tries only
-//! `\EFI\BOOT\BOOTX64.EFI`, which Debian for one does not install. An entry that has only a file's path is tried on
+//! `\EFI\BOOT\BOOTX64.EFI`, which Debian does not install. An entry that has only a file's path is tried on
 //! every disk (UEFI 2.10, section 3.1.2). These are hidden from the boot menu, and come after QEMU's boot devices.
 
 use crate::uefi_variables::{GLOBAL, VariableStore, utf16};
 
 /// Paths below `\EFI`. A shim comes before its GRUB, because only the shim passes Secure Boot.
-const LOADERS: [&str; 15] = [
-    r"debian\shimx64.efi",
-    r"debian\grubx64.efi",
-    r"ubuntu\shimx64.efi",
-    r"ubuntu\grubx64.efi",
-    r"redhat\shimx64.efi",
-    r"centos\shimx64.efi",
-    r"rocky\shimx64.efi",
-    r"almalinux\shimx64.efi",
-    r"fedora\shimx64.efi",
-    r"sles\shim.efi",
-    r"opensuse\shim.efi",
-    r"proxmox\shimx64.efi",
-    r"systemd\systemd-bootx64.efi",
-    r"freebsd\loader.efi",
-    r"Microsoft\Boot\bootmgfw.efi",
-];
+/// Each entry slows every boot, so systems that also install `BOOTX64.EFI` get none.
+const LOADERS: [&str; 2] = [r"debian\shimx64.efi", r"debian\grubx64.efi"];
 /// Number of the first entry. The firmware and installers count from 0.
 const FIRST_NUMBER: u16 = 0x1000;
 const ACTIVE_AND_HIDDEN: u32 = 0x9;

@@ -62,7 +62,7 @@ pub(super) fn translate(
     }
     let uefi = flags.firmware.map_or(old.uefi, |it| Firmware::from(it) == Firmware::Uefi);
     if old.uefi {
-        lost.push("its UEFI variables; the firmware looks for the boot loaders of common systems".to_owned());
+        lost.push("its UEFI variables; the firmware looks for BOOTX64.EFI and Debian's boot loader".to_owned());
     }
     if old.tpm {
         lost.push("the content of its TPM; suspend BitLocker first, or have the recovery key ready".to_owned());
