@@ -17,7 +17,7 @@ use crate::{
 /// The longest name of a Linux network interface.
 const BRIDGE_MAX: usize = 15;
 
-/// What a role applies to. The two limits are independent of each other.
+/// The VMs and networks to which a role applies. The two limits are independent of each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccessScope {

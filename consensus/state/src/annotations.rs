@@ -13,7 +13,7 @@ use crate::{
 /// The characters of a tag, apart from lower-case letters and digits.
 const TAG_PUNCTUATION: &str = "-_.+:";
 
-/// What users record about an object.
+/// The tags, notes and managing site of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Annotations {

@@ -11,7 +11,7 @@ use crate::messages::{Attribute, Block, DynamicValue, NESTING_LIST, NestedType, 
 /// The values of a resource's attributes, by name.
 pub(crate) type Values = BTreeMap<String, Value>;
 
-/// How an attribute behaves.
+/// The behaviour of an attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Usage {
     /// It is required, and changed in place.

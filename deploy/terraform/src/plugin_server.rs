@@ -1,6 +1,6 @@
 //! The transport of a Terraform plugin: a handshake line on standard output, then gRPC.
 //!
-//! Whoever can connect acts with the user's key. So the server listens on a Unix socket in a private directory, and only
+//! Every client acts with the user's key. So the server listens on a Unix socket in a private directory, and only
 //! until Terraform has connected.
 
 use std::{env, fs::Permissions, os::unix::fs::PermissionsExt as _, sync::Arc};

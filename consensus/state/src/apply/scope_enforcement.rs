@@ -119,7 +119,7 @@ fn check_changes(before: &ClusterState, after: &ClusterState, scope: &AccessScop
     Ok(())
 }
 
-/// What users decide about a VM, as opposed to what the cluster does with it.
+/// The settings of a VM that users decide, without the state that the cluster manages.
 fn vm_settings(vm: &Vm) -> impl PartialEq + '_ {
     (&vm.spec, &vm.next, vm.desired, vm.protection, &vm.reboot)
 }

@@ -61,7 +61,7 @@ impl StreamedVolumes {
     }
 }
 
-/// What an import creates from its volumes.
+/// The object that an import creates from its volumes.
 enum Product {
     Vm(Box<(CreateVm, Option<SmbiosUuid>, ValidatedNewVm)>),
     Image(AddImage),

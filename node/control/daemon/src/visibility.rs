@@ -1,4 +1,4 @@
-//! What the calling user may know of (safety rule 34). To a user who is limited to tags, other objects do not exist.
+//! The objects that the caller may see (safety rule 34). To a user who is limited to tags, other objects do not exist.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(crate) fn volume(state: &ClusterState, volume: &Volume) -> bool {
     caller::may_see(|tag| state.tags_of(volume).contains(tag))
 }
 
-/// What belongs to no VM, or to a deleted one, is hidden from users with limits.
+/// An object of no VM, or of a deleted one, is hidden from users with limits.
 pub(crate) fn vm_id(state: &ClusterState, id: Option<VmId>) -> bool {
     id.and_then(|id| state.vms.get(&id)).map_or_else(everything, vm)
 }

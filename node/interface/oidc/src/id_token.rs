@@ -5,11 +5,11 @@ use serde_json::{Map, Value};
 
 use crate::OidcError;
 
-/// What the provider says about a user.
+/// The provider's claims about a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claims(pub(crate) Map<String, Value>);
 
-/// What a token must name.
+/// The values that a token must contain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expected<'a> {
     pub(crate) issuer: &'a str,

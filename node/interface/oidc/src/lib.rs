@@ -32,7 +32,7 @@ pub enum OidcError {
     BadResponse {
         /// The address.
         url: String,
-        /// What was wrong.
+        /// The reason.
         why: String,
     },
     /// The provider has another name than the settings give it.

@@ -15,7 +15,7 @@ use crate::{
 /// Dry runs in flight.
 const CONCURRENCY: usize = 8;
 
-/// What a plan may delete, of the objects that the site has made and no longer declares.
+/// The kinds of objects that a plan may delete, among those that the site has made and no longer declares.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PlanOptions {
     /// VMs, images and backup jobs.

@@ -17,7 +17,7 @@ pub enum ResourceKind {
     BackupJob,
 }
 
-/// What happens to an object.
+/// The kind of change to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -36,7 +36,7 @@ pub struct Step {
     pub kind: ResourceKind,
     /// Its name.
     pub name: String,
-    /// What happens to it.
+    /// The kind of change.
     pub action: Action,
     /// The settings that an update changes.
     pub changes: Vec<SettingChange>,

@@ -1,4 +1,4 @@
-//! What several pages share: the badges of VMs, and the tables of operations and events.
+//! Parts that several pages share: the badges of VMs, and the tables of operations and events.
 
 use maud::{Markup, html};
 use pollux_api::{

@@ -67,7 +67,7 @@ pub struct WebUi {
     pub public_file: fn(&str) -> Option<Response>,
 }
 
-/// What the sign-in page shows.
+/// The content of the sign-in page.
 #[derive(Debug, Clone, Default)]
 pub struct SignInPage {
     /// True if a link on another site led here. Browsers then omit the cookie, so the page retries once.
