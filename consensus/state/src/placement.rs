@@ -251,7 +251,7 @@ impl<'a> VmScheduler<'a> {
         let along = related_vms(&self.together, guest.id, &guest.placement.together_with);
         let along = along.filter(|vm| self.location(**vm).is_some_and(|location| self.is_vacating(location)));
         let along: u64 = along.filter_map(|vm| self.state.vms.get(vm)).map(|vm| needed_mib(&vm.spec)).sum();
-        let (needs, left) = (needed_mib(guest.spec) + along, self.free_mib(node));
+        let (needs, left) = (needed_mib(guest.spec).saturating_add(along), self.free_mib(node));
         let there = guest.id.is_some_and(|vm| self.location(vm) == Some(node.id));
         if needs > left && !there && !self.swaps_roles(guest, node.id) {
             let message = format!("{name} has {left} MiB of unallocated memory, and the VM needs {needs}");
@@ -289,6 +289,23 @@ impl<'a> VmScheduler<'a> {
         let mut ranks: Vec<NodeRank> = self.ranks(guest, except, self.state.hosts()).collect();
         ranks.sort_unstable();
         ranks.into_iter().map(|rank| rank.node).collect()
+    }
+
+    /// The suitable node in `among` with the smallest share of its memory assigned, for a VM whose volumes will follow
+    /// it. Stopped VMs count, because they start where they are.
+    #[must_use]
+    pub fn emptiest_node(&self, guest: VmToPlace<'_>, among: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let mut assigned = BTreeMap::<NodeId, u64>::new();
+        for vm in self.state.vms.values() {
+            *assigned.entry(vm.location()).or_default() += needed_mib(&vm.spec);
+        }
+        let parts_per_million = |node: NodeId| {
+            let mib = assigned.get(&node).copied().unwrap_or_default().saturating_add(needed_mib(guest.spec));
+            mib.saturating_mul(1_000_000) / self.state.nodes.get(&node).map_or(0, capacity_mib).max(1)
+        };
+        let ranks = self.ranks(guest, None, self.state.hosts().filter(|node| among.contains(&node.id)));
+        let best = ranks.min_by_key(|it| (it.missing_capabilities, it.rack_conflicts, parts_per_million(it.node)));
+        best.map(|rank| rank.node)
     }
 
     /// The ranks of the suitable ones among `nodes`.
@@ -478,7 +495,7 @@ fn must_survive(vm: &Vm) -> bool {
 /// The memory that a VM takes on its host, in MiB.
 #[must_use]
 pub fn needed_mib(spec: &VmSpec) -> u64 {
-    spec.memory_mib + QEMU_OVERHEAD_MIB
+    spec.memory_mib.saturating_add(QEMU_OVERHEAD_MIB)
 }
 
 /// Memory of a host for guests, in MiB. A host that does not report it counts as having enough.

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     node::NodeDrain,
-    placement::{VmScheduler, live_blockers},
+    placement::{VmScheduler, VmToPlace, live_blockers},
 };
 
 /// A cluster with one node for each memory size, in GiB.
@@ -92,6 +92,35 @@ fn host_with_missing_capability_ranks_last() {
         state.nodes.get_mut(&node).expect("a node").facts.processors = 8;
     }
     assert_eq!(best(&state), [N2, N3]);
+}
+
+#[test]
+fn new_vms_are_spread_over_suitable_hosts() {
+    let mut state = hosts(&[8, 8, 32]);
+    for (id, node, mib) in [(1, 1, 2_048), (2, 2, 1_024), (3, 3, 2_048)] {
+        add_running_vm(&mut state, id, node, mib);
+    }
+    let mut spec = state.vms[&VmId(2)].spec.clone();
+    let emptiest = |state: &ClusterState, spec: &VmSpec, placement: &AffinityRules, among: &[NodeId]| {
+        let guest = VmToPlace { id: None, spec, placement };
+        VmScheduler::new(state, BTreeSet::new()).emptiest_node(guest, &among.iter().copied().collect())
+    };
+    let no_rules = AffinityRules::default();
+    assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2, N3]), Some(N3), "by share, not by size");
+    assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2]), Some(N2));
+    let apart = AffinityRules { apart_from: [VmId(3)].into(), ..AffinityRules::default() };
+    assert_eq!(emptiest(&state, &spec, &apart, &[N1, N2, N3]), Some(N2));
+    assert_eq!(emptiest(&state, &spec, &apart, &[N3]), None);
+
+    add_running_vm(&mut state, 4, 2, 4_096);
+    let stopped = state.vms.get_mut(&VmId(4)).expect("vm4");
+    stopped.phase = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
+    stopped.desired = DesiredVmState::Stopped { force: false };
+    assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2]), Some(N1), "stopped VMs count");
+
+    spec.vcpus = 8;
+    state.nodes.get_mut(&N3).expect("n3").facts.processors = 4;
+    assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2, N3]), Some(N1), "n3 has too few CPUs");
 }
 
 #[test]

@@ -183,9 +183,9 @@ pub struct DifferingReplica {
 pub struct CreateVolume {
     /// Unique: 1 to 40 of `a-z 0-9 -`, starting with a letter.
     pub name: String,
-    /// Size in bytes, a multiple of 4096.
+    /// Size in bytes, a multiple of 512.
     pub size_bytes: u64,
-    /// One replica in each of these pools (`NODE:POOL`), one to three.
+    /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, in those with the most room on two nodes.
     pub pools: Vec<String>,
     /// The site whose files define it.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::{StreamExt as _, stream};
 use pollux_api::{
     AddImage, ApiError, AttachVolume, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode, GrowVolume,
-    PoolView, SetBackupJob, SetVm, StartVm, StopVm, VmOwnershipPhaseView,
+    SetBackupJob, SetVm, StartVm, StopVm, VmOwnershipPhaseView,
 };
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
@@ -75,9 +75,7 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
         }
         (Action::Create, ResourceKind::Volume) => {
             let volume = &site.volumes[&name];
-            let pools =
-                if volume.pools.is_empty() { default_pools(&client.pools().await?) } else { volume.pools.clone() };
-            let size_bytes = volume.size_bytes.next_multiple_of(512);
+            let (size_bytes, pools) = (volume.size_bytes.next_multiple_of(512), volume.pools.clone());
             client.create_volume(&CreateVolume { name, size_bytes, pools, managed_by }).await.map(drop)
         }
         (Action::Create, ResourceKind::Vm) => {
@@ -170,10 +168,4 @@ pub async fn delete_volume(client: &ApiClient, name: &str, detach: bool) -> Resu
         volume = client.detach_volume(name).await?;
     }
     client.delete_volume(name, &DeleteVolume { generation: volume.generation, now: false }).await.map(drop)
-}
-
-/// The pools with the most room, on two nodes.
-fn default_pools(pools: &[PoolView]) -> Vec<String> {
-    let first = Vec::from_iter(PoolView::best_beside(pools, &[]));
-    first.iter().copied().chain(PoolView::best_beside(pools, &first)).map(|pool| pool.place.clone()).collect()
 }

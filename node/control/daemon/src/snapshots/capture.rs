@@ -56,12 +56,15 @@ pub(crate) async fn take(
 ) -> Result<SnapshotOutcome, ApiError> {
     let (volumes, here) =
         (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
-    let taken =
-        volumes.run_detached(with_caller(Box::pin(async move { Box::pin(take_local(&here, request)).await }))).await;
+    let taken = volumes.run_detached(with_caller(Box::pin(take_local(here, request)))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
-async fn take_local(daemon: &DaemonContext, request: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError> {
+async fn take_local(
+    daemon: Arc<DaemonContext>,
+    request: SnapshotVolumesRpcRequest,
+) -> Result<SnapshotOutcome, ApiError> {
+    let daemon = &*daemon;
     let (vms, volumes) = (daemon.vms().ok_or_else(starting_error)?, daemon.volumes().ok_or_else(starting_error)?);
     let (mut pause, mut held) = (None, Vec::new());
     match request.vm {

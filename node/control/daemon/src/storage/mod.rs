@@ -112,7 +112,8 @@ impl Storage for DaemonApiService {
     }
 
     async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
-        let pools = find_pool_ids(&*self.state().await, &request.pools)?;
+        let pools = self.pools_or_default(&request.pools, None).await?;
+        let pools = find_pool_ids(&*self.state().await, &pools)?;
         let (name, size) = (request.name.clone(), request.size_bytes);
         pools::check_size(&self.0, &pools, size).await?;
         self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;

@@ -192,7 +192,7 @@ impl DaemonApiService {
         Ok(if can_run || drained { home } else { local })
     }
 
-    fn build_spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
+    pub(super) fn build_spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
         let disks = request.volumes.iter().map(|name| Ok(AttachedDisk::data(find_volume(state, name)?.id)));
         let firmware =
             request.firmware_vars.iter().map(|name| Ok(AttachedDisk::firmware(find_volume(state, name)?.id)));
