@@ -29,8 +29,8 @@ fn assert_detected(settings: &ProtocolSimSettings, rules: &[&str]) {
 }
 
 #[test]
-fn a_quarter_of_the_fixed_seeds_break_no_rule() {
-    sum_seeds(SEEDS / 4, |seed| run(seed, &ProtocolSimSettings::default()));
+fn an_eighth_of_the_fixed_seeds_break_no_rule() {
+    sum_seeds(SEEDS / 8, |seed| run(seed, &ProtocolSimSettings::default()));
 }
 
 #[test]

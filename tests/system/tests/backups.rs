@@ -47,6 +47,7 @@ fn write_payload(guest: &TestGuestClient, mib: u32) -> String {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn running_guest_is_backed_up_incrementally_and_proven() {
     let (cluster, dir) = (TestCluster::start(2), tempfile::tempdir().unwrap());
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);

@@ -10,6 +10,7 @@ const FREEZE_TIME: Duration = Duration::from_secs(7);
 const LISTEN: Duration = Duration::from_secs(3);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn thawed_daemon_sends_nothing_until_ownership_is_confirmed() {
     let cluster = TestCluster::start(3);
     let leader = cluster.leader("n1");

@@ -32,6 +32,7 @@ fn count_kept(cluster: &TestCluster, node: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guests_resume_after_daemon_restart() {
     let (_dir, cluster) = start_cluster();
     cluster.add_pools();

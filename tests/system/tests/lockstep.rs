@@ -92,6 +92,7 @@ fn isolated_primary_is_fenced_and_secondary_takes_over() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn disk_matches_memory_after_failover() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2", "n3"]);

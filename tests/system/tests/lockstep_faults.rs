@@ -21,6 +21,7 @@ fn long_lockstep_survives_faults_at_owner_failpoints() {
 
 /// The secondary wins the takeover but loses its copy before running it. The former primary resumes.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_guest_survives_a_failed_takeover() {
     run_cases([LockstepFault::SecondaryDaemon, LockstepFault::SecondaryQemu].map(|fault| (Failpoint::Run, fault)));
 }

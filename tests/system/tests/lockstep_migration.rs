@@ -176,6 +176,7 @@ fn run_cases(cases: &[(KilledNode, Failpoint, bool)]) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guest_survives_owner_crash_during_regroup_or_load() {
     run_cases(&[(KilledNode::Owner, Failpoint::Standing, true), (KilledNode::Target, Failpoint::Load, true)]);
 }

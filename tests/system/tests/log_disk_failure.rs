@@ -9,6 +9,7 @@ const CREATED_MAX: usize = 1_000;
 const LINES_MAX: usize = 2 * CREATED_MAX + 500;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn leader_with_full_or_hung_disk_keeps_guests_and_rejoins() {
     let cluster = TestCluster::start(3);
     let log = cluster.small_log("n1", 64 << 20);

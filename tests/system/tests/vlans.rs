@@ -4,6 +4,7 @@ use pollux_system_tests::{ADDRESS, TestCluster, exit};
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn vlan_nic_is_refused_on_non_filtering_bridge() {
     const IGNORES: &[&str] = &["its bridge br0 does not filter VLANs"];
     let cluster = TestCluster::start(1);

@@ -34,6 +34,7 @@ fn is_running(process: u32) -> bool {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn leftover_processes_are_killed_before_vm_restarts() {
     let cluster = TestCluster::start(1);
     let (guest, boot) = cluster.boot_vm("n1");

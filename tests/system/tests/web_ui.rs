@@ -248,6 +248,7 @@ fn search_finds_vms_and_events_beyond_the_first_page() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn buttons_create_windows_vm_and_manage_host() {
     let cluster = TestCluster::start(2);
     cluster.add_pools();

@@ -117,6 +117,7 @@ async fn a_dead_voter_is_replaced_and_does_not_get_its_vote_back() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: deploy/test --all"]
 async fn flapping_hosts_cause_few_voter_changes() {
     let cluster = InMemoryRaftCluster::with_nodes(4).await;
     let terms = cluster.node(1).status().term;

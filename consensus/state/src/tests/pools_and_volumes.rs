@@ -37,6 +37,7 @@ fn only_empty_pool_is_removed_and_id_is_not_reused() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn pool_and_volume_limits_are_enforced() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     let fill = |cluster: &mut ClusterStateFixture, what: &dyn Fn(usize) -> Command| {

@@ -42,6 +42,7 @@ fn wrong_settings_are_refused() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn hanging_repository_fails_the_backup_and_stalls_a_restore_until_it_is_back() {
     let cluster = TestCluster::with_pool();
     let content = cluster.vm_with_disk("web", "");
@@ -72,6 +73,7 @@ fn hanging_repository_fails_the_backup_and_stalls_a_restore_until_it_is_back() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn damaged_pack_is_named_and_repaired_by_the_next_backup() {
     let cluster = TestCluster::with_pool();
     let content = cluster.vm_with_disk("web", "");

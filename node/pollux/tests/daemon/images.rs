@@ -23,10 +23,10 @@ fn vms_are_cloned_from_an_image_in_any_pool_and_outlive_it() {
     cluster
         .run(&format!("vm create web {from} --disk-size 8M --ip 192.0.2.20/24,gw=192.0.2.1 --pool n2:fast"))
         .success();
-    cluster.run(&format!("vm create db {from} --pool n1:fast --pool n2:fast")).success();
-    // No host has their bridge, so these two stay on n1.
+    cluster.run(&format!("vm create db {from} --memory 2G --pool n1:fast --pool n2:fast")).success();
+    // One follows its pool, and the other takes the empty host.
     let home = |request: &str| cluster.json(request)["home"].clone();
-    assert_eq!([home("vm show web"), home("vm show db")], ["n1", "n1"]);
+    assert_eq!([home("vm show web"), home("vm show db")], ["n2", "n1"]);
     assert_eq!(home("vm create www --from cloud --no-cloud-init --no-start"), "n2", "it is the emptiest host");
     cluster.run(&format!("vm create small {from} --disk-size 1M")).failed(2, &["more than"]);
     assert_eq!(cluster.json("image show cloud")["pools"], serde_json::json!(["n1:fast", "n2:fast"]));

@@ -33,6 +33,7 @@ fn wait_replicas(cluster: &TestCluster, on: &str, name: &str, nodes: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn replicas_of_a_dead_founder_are_rebuilt_in_another_rack() {
     let mut cluster = with_pools(4);
     for (node, rack) in [("n1", "a"), ("n2", "b"), ("n3", "b"), ("n4", "c")] {

@@ -99,6 +99,7 @@ fn a_failed_import_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn disks_in_the_formats_of_qemu_img_are_read() {
     let cluster = TestCluster::with_pool();
     let mut content = disk_content(1);
@@ -122,6 +123,7 @@ fn disks_in_the_formats_of_qemu_img_are_read() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_libvirt_vm_keeps_virtio_and_its_uuid() {
     let cluster = with_source("monolithicSparse");
     cluster.import("web/web.xml", "--net br0").success();

@@ -68,6 +68,7 @@ fn nbdinfo_sees_what_is_offered() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn nbdcopy_round_trip_preserves_holes() {
     for kind in ENGINES {
         with_server(kind, |uri, dir| async move {
@@ -178,6 +179,7 @@ fn qemu_img_converts_into_a_volume_and_finds_it_equal() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn fio_finds_everything_it_wrote() {
     for kind in ENGINES {
         with_server(kind, |uri, _| async move {

@@ -51,6 +51,7 @@ fn written_data_survives_reopen() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn largest_and_smallest_transfers_succeed() {
     with_each_engine(64 * MIB, async |_, mut disk, _| {
         let data = pattern(u64::from(TRANSFER_BYTES_MAX), 253);

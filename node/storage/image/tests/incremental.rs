@@ -70,6 +70,7 @@ impl ImageFixture {
 }
 
 #[tokio::test]
+#[ignore = "slow: deploy/test --all"]
 async fn changes_bring_an_earlier_disk_to_a_later_state() {
     let fixture = ImageFixture::new();
     let [mut mon, mut tue, mut wed] = fixture.days().await;

@@ -7,6 +7,7 @@ use pollux_repository::{CHUNK_BYTES, RecoveryKey, Repository, RepositoryError, S
 use crate::fixture::*;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn stock_restic_checks_the_repository_and_restores_a_disk() {
     const SIZE: u64 = (1 << 30) + CHUNK_BYTES + 4096;
     let vault = Vault::new();
@@ -54,6 +55,7 @@ fn increment_stores_only_the_changes_and_leaves_its_base_intact() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn chunks_may_come_in_any_order_and_from_several_threads() {
     let (vault, disk) = (Vault::new(), random(1, 40 * CHUNK));
     let mut writer = vault.repository.begin_backup().unwrap();
@@ -89,6 +91,7 @@ fn backup_with_an_unwritten_chunk_is_not_listed() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn backup_after_an_aborted_one_reuses_its_packs() {
     let (vault, disk) = (Vault::new(), random(1, 34 * CHUNK));
     vault.write(&disk, None, &[]).abort().unwrap();

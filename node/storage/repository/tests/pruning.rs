@@ -7,6 +7,7 @@ use pollux_repository::{CHUNK_BYTES, DELETION_DELAY, RepositoryError};
 use crate::fixture::*;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn space_is_freed_after_the_delay_and_a_running_restore_continues() {
     let (vault, first) = (Vault::new(), random(1, 8 * CHUNK));
     let old = vault.back_up(&first, None, &[]);

@@ -80,6 +80,7 @@ fn is_accepted(image: &SourceImage, bytes: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn truncated_image_is_rejected_unless_complete() {
     let fixture = ImageFixture::new();
     for kind in KINDS {
