@@ -65,6 +65,7 @@ pub(super) async fn run(
 async fn test(api: &DaemonApiService, vm: VmId, proof: &ProofSettings) -> Result<(), ApiError> {
     let mut last_failure = "the guest agent has not responded; the guest needs `qemu-guest-agent`".to_owned();
     let attempts = async {
+        let mut is_first_check = true;
         loop {
             let state = api.applied();
             let it = state.vms.get(&vm).ok_or_else(|| failed("somebody has deleted the temporary VM".into()))?;
@@ -80,7 +81,10 @@ async fn test(api: &DaemonApiService, vm: VmId, proof: &ProofSettings) -> Result
             drop(state);
             if probe(api, vm, GuestProbe::Ping).await.is_ok() {
                 let Some(command) = &proof.check else { return Ok(()) };
-                last_failure = "the check has not finished".into();
+                // A retry that the timeout cuts short must not hide the result of the previous one.
+                if std::mem::take(&mut is_first_check) {
+                    last_failure = "the check has not finished".into();
+                }
                 match check(api, vm, command, is_windows).await {
                     Ok(Some(0)) => return Ok(()),
                     Ok(Some(code)) => last_failure = format!("the check has failed with exit code {code}"),
