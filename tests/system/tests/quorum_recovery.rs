@@ -16,8 +16,8 @@ fn survivors_form_a_new_cluster() {
     cluster.restart_with("n4", &["--keep-guests", "2m"]);
     let db = cluster.create_vm("db", "n4", DB, &[]);
     let web = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+    let (boot, _) = (db.boot_id(), web.boot_id());
     web.shell("printf kept | dd of=/dev/vda bs=512 conv=notrunc,fsync 2>&1");
-    let boot = db.boot_id();
 
     // Losing two of three voters loses quorum.
     ["n1", "n2"].iter().for_each(|node| cluster.kill(node));

@@ -23,6 +23,11 @@ pub trait HostHypervisorBackend: GuestLauncher {
     /// The blockers that prevent a VM with this specification from running here.
     async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker>;
 
+    /// The first UEFI variables of an imported VM. `None`: this node has no such firmware.
+    fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Lets guests have disks from here on.
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>);
 

@@ -87,9 +87,7 @@ impl InstalledUefiFirmware {
         both.update(variables);
         let build_id = both.finish().as_ref()[..BUILD_ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
         let code = sealed_memfd("pollux-uefi", code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
-        // Not part of the ID, which hosts with an older version of Pollux compare. A VM boots without them, too.
-        let variables = with_boot_entries(variables).unwrap_or_else(|| variables.to_vec());
-        Ok(Self { code, variables: variables.into(), build_id })
+        Ok(Self { code, variables: Bytes::copy_from_slice(variables), build_id })
     }
 
     /// Identifies the firmware, to compare hosts: part of a digest of code and variables.
@@ -102,6 +100,12 @@ impl InstalledUefiFirmware {
     #[must_use]
     pub fn variables(&self) -> Bytes {
         self.variables.clone()
+    }
+
+    /// The variables of an imported machine, with fallback boot entries. `None`: they cannot be added to this firmware's.
+    #[must_use]
+    pub fn variables_for_import(&self) -> Option<Vec<u8>> {
+        with_boot_entries(&self.variables)
     }
 
     /// The code, for a machine.

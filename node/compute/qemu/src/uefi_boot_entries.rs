@@ -1,4 +1,4 @@
-//! Boot entries for Debian's boot loader, in the variables of a new machine.
+//! Boot entries for Debian's boot loader, in the variables of an imported machine.
 //!
 //! An imported disk arrives without the boot entry that its installer wrote, and the firmware then tries only
 //! `\EFI\BOOT\BOOTX64.EFI`, which Debian does not install. An entry that has only a file's path is tried on
@@ -7,7 +7,7 @@
 use crate::uefi_variables::{GLOBAL, VariableStore, utf16};
 
 /// Paths below `\EFI`. A shim comes before its GRUB, because only the shim passes Secure Boot.
-/// Each entry slows every boot, so systems that also install `BOOTX64.EFI` get none.
+/// Each entry slows every boot, by 5 CPU seconds without KVM, so systems that also install `BOOTX64.EFI` get none.
 const LOADERS: [&str; 2] = [r"debian\shimx64.efi", r"debian\grubx64.efi"];
 /// Number of the first entry. The firmware and installers count from 0.
 const FIRST_NUMBER: u16 = 0x1000;

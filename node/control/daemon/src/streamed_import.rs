@@ -29,7 +29,9 @@ use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
     jobs::{ContentStream, TransferProgress},
     storage::{
-        find_pool_ids, pools,
+        find_pool_ids,
+        nvram::FIRMWARE,
+        pools,
         transfers::{
             COPYING, convert_error,
             durable_job::PendingJob,
@@ -185,7 +187,7 @@ impl DaemonApiService {
                 api.fill_volumes(&volumes, content, &mut journal, &reporter).await?;
                 reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
                 match product {
-                    Product::Vm(vm) => api.finish_vm_creation(vm.0, vm.1, &vm.2.nvram, &mut journal).await.map(drop),
+                    Product::Vm(vm) => Box::pin(api.create_imported_vm(*vm, &mut journal)).await,
                     Product::Image(image) => Box::pin(api.add_image(image)).await.map(drop),
                 }
             };
@@ -195,6 +197,24 @@ impl DaemonApiService {
         let view = view.await?;
         self.0.content_streams.expect(view.id, sender);
         Ok(view)
+    }
+
+    /// Creates the VM after its disks. Its own UEFI boot entries stayed behind, so it gets fallback ones; Windows needs none.
+    async fn create_imported_vm(
+        &self,
+        (mut vm, uuid, mut new): (CreateVm, Option<SmbiosUuid>, ValidatedNewVm),
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        if let Some(index) = new.nvram.iter().position(|volume| volume.kind == FIRMWARE)
+            && !vm.windows
+            && let Some(variables) = self.0.host.uefi_variables_for_import(vm.has_secure_boot())
+        {
+            let volume = new.nvram.remove(index);
+            wait_for_replicas(&self.0, self.new_volume(volume.create(), journal).await?).await?;
+            self.write_small_volume(&volume.name, variables).await?;
+            vm.firmware_vars = Some(volume.name);
+        }
+        self.finish_vm_creation(vm, uuid, &new.nvram, journal).await.map(drop)
     }
 
     async fn fill_volumes(

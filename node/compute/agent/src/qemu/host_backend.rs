@@ -134,6 +134,10 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         self.find_blockers(spec).await
     }
 
+    fn uefi_variables_for_import(&self, secure_boot: bool) -> Option<Vec<u8>> {
+        self.factory.uefi.get(secure_boot).ok()?.variables_for_import()
+    }
+
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>) {
         // Set once, when the daemon starts.
         let _ = self.factory.disks.set(disks);

@@ -51,7 +51,7 @@ impl DaemonApiService {
             Box::pin(async move {
                 api.create_volumes(&volumes, journal).await?;
                 if let Some((volume, content)) = seed {
-                    api.write_seed(&volume, content).await?;
+                    api.write_small_volume(&volume, content).await?;
                 }
                 api.finish_vm_creation(vm, None, &validated.nvram, journal).await
             })
@@ -135,7 +135,7 @@ impl DaemonApiService {
         seed.disk().map_err(|error| ApiError::invalid(error.to_string()))
     }
 
-    async fn write_seed(&self, volume: &str, content: Vec<u8>) -> Result<(), ApiError> {
+    pub(crate) async fn write_small_volume(&self, volume: &str, content: Vec<u8>) -> Result<(), ApiError> {
         let volume = find_volume(&self.applied(), volume)?.id;
         let mut held = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
         let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
