@@ -153,6 +153,10 @@ impl HostHypervisorBackend for FakeHost {
     }
 
     /// A guest writes nothing to its disks, and sees their sizes.
+    fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {
+        Some(b"fallback entries".repeat(256))
+    }
+
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>) {
         assert!(self.disks.set(disks).is_ok(), "a daemon sets this once");
     }

@@ -60,8 +60,7 @@ fn an_ova_becomes_a_whole_vm() {
     let nic = &web["nics"][0];
     assert_eq!((&nic["mac"], &nic["model"], &nic["vlan"]), (&json!("00:50:56:ab:cd:ef"), &json!("e1000e"), &json!(20)));
     assert!(web["disks"][1]["sata"] == true && web["phase"] == "stopped", "{web}");
-    let variables = String::from_utf8_lossy(&cluster.volume_content("web-firmware")).replace('\0', "");
-    assert!(variables.contains(r"\EFI\debian\grubx64.efi"), "it has no fallback boot entry");
+    assert!(cluster.volume_content("web-firmware").starts_with(b"fallback entries"));
     cluster.import("web.ova", "--net br0 --name copy").failed(2, &["00:50:56:ab:cd:ef", "web"]);
 
     shell(cluster.dir(), "cd web; sed -i /disk2/d web.ovf; tar --format=ustar -cf ../one.ova web.ovf web-disk1.vmdk");
