@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use pollux_api::{
-    AddImage, ApiError, CreateVm, ErrorCode, ImportExportJobView, ImportImage, ImportMachine, StreamedDisk, VmPlan,
+    AddImage, ApiError, CreateVm, ErrorCode, Firmware, ImportExportJobView, ImportImage, ImportMachine, StreamedDisk,
+    VmPlan,
 };
 use pollux_http::Images as _;
 use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
@@ -29,16 +30,14 @@ use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
     jobs::{ContentStream, TransferProgress},
     storage::{
-        find_pool_ids,
-        nvram::FIRMWARE,
-        pools,
+        find_pool_ids, pools,
         transfers::{
             COPYING, convert_error,
             durable_job::PendingJob,
             import::wait_for_replicas,
             report_during,
             vm_creation_journal::VmCreationJournal,
-            vm_from_image::{check_name_free, disk_name},
+            vm_from_image::{InitialFirmware, check_name_free, disk_name},
         },
     },
     vms::{create_vm::ValidatedNewVm, revisions_and_dry_runs::plan, spec_conversions::annotations_from_api},
@@ -63,17 +62,24 @@ impl StreamedVolumes {
     }
 }
 
+/// A validated VM whose disks the client sends.
+struct ImportedVm {
+    request: CreateVm,
+    uuid: Option<SmbiosUuid>,
+    validated: ValidatedNewVm,
+}
+
 /// The object that an import creates from its volumes.
 enum Product {
-    Vm(Box<(CreateVm, Option<SmbiosUuid>, ValidatedNewVm)>),
+    Vm(Box<ImportedVm>),
     Image(AddImage),
 }
 
 impl DaemonApiService {
     pub(crate) async fn plan_streamed_vm(&self, request: ImportMachine) -> Result<VmPlan, ApiError> {
         let (state, name) = (self.state().await, request.vm.name.clone());
-        let (_, (.., new)) = self.validate_streamed_vm(&state, request).await?;
-        Ok(VmPlan { revision: None, ..plan(&state, &new.result, &name)? })
+        let (_, vm) = self.validate_streamed_vm(&state, request).await?;
+        Ok(VmPlan { revision: None, ..plan(&state, &vm.validated.result, &name)? })
     }
 
     pub(crate) async fn receive_vm(
@@ -127,7 +133,7 @@ impl DaemonApiService {
         &self,
         state: &ClusterState,
         request: ImportMachine,
-    ) -> Result<(StreamedVolumes, (CreateVm, Option<SmbiosUuid>, ValidatedNewVm)), ApiError> {
+    ) -> Result<(StreamedVolumes, ImportedVm), ApiError> {
         let ImportMachine { mut vm, uuid, disks, pools, .. } = request;
         check_name_free(state, &vm.name)?;
         if !(1..=DATA_DISKS_MAX).contains(&disks.len()) {
@@ -141,9 +147,9 @@ impl DaemonApiService {
         let disks: Vec<_> = (0..).map(|index| disk_name(&vm.name, index)).zip(disks).collect();
         vm.volumes.splice(..0, disks.iter().map(|(name, _)| name.clone()));
         let volumes = self.validate_streamed_volumes(state, disks, &pools, vm.node.as_deref()).await?;
-        let new = Box::pin(self.validate_new_vm(&volumes.then, vm.clone())).await?;
-        self.check_new_vm_startable(&new).await?;
-        Ok((volumes, (vm, uuid, new)))
+        let validated = Box::pin(self.validate_new_vm(&volumes.then, vm.clone())).await?;
+        self.check_new_vm_startable(&validated).await?;
+        Ok((volumes, ImportedVm { request: vm, uuid, validated }))
     }
 
     async fn validate_streamed_volumes(
@@ -202,19 +208,15 @@ impl DaemonApiService {
     /// Creates the VM after its disks. Its own UEFI boot entries stayed behind, so it gets fallback ones; Windows needs none.
     async fn create_imported_vm(
         &self,
-        (mut vm, uuid, mut new): (CreateVm, Option<SmbiosUuid>, ValidatedNewVm),
+        ImportedVm { request, uuid, validated }: ImportedVm,
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
-        if let Some(index) = new.nvram.iter().position(|volume| volume.kind == FIRMWARE)
-            && !vm.windows
-            && let Some(variables) = self.0.host.uefi_variables_for_import(vm.has_secure_boot())
-        {
-            let volume = new.nvram.remove(index);
-            wait_for_replicas(&self.0, self.new_volume(volume.create(), journal).await?).await?;
-            self.write_small_volume(&volume.name, variables).await?;
-            vm.firmware_vars = Some(volume.name);
-        }
-        self.finish_vm_creation(vm, uuid, &new.nvram, journal).await.map(drop)
+        let needs_entries = request.firmware() == Firmware::Uefi && !request.windows;
+        let uefi_variables =
+            needs_entries.then(|| self.0.host.uefi_variables_for_import(request.has_secure_boot())).flatten();
+        self.finish_vm_creation(request, InitialFirmware { uuid, uefi_variables }, &validated.nvram, journal)
+            .await
+            .map(drop)
     }
 
     async fn fill_volumes(

@@ -9,18 +9,14 @@ use pollux_cloud_init::{
     seed::{CloudInitSeed, check_hostname, normalize_user_data},
     static_addresses::network_config,
 };
-use pollux_disk::{DiskOp, perform};
-use pollux_state::{ClusterState, vm::DiskRole, volume::VolumeHoldPurpose};
+use pollux_state::{ClusterState, vm::DiskRole};
 
 use super::{cloning::NewVolume, find_image, view};
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, hold_error, reject_on_witness},
+    api_helpers::{DaemonApiService, dry_run_commands, reject_on_witness},
     storage::{
         find_pool_ids, find_volume, pools,
-        transfers::{
-            convert_error,
-            vm_from_image::{check_name_free, disk_name, seed_name},
-        },
+        transfers::vm_from_image::{InitialFirmware, check_name_free, disk_name, seed_name},
     },
     vms::{create_vm::ValidatedNewVm, device_resolution::parse_mac, revisions_and_dry_runs::plan},
 };
@@ -51,9 +47,10 @@ impl DaemonApiService {
             Box::pin(async move {
                 api.create_volumes(&volumes, journal).await?;
                 if let Some((volume, content)) = seed {
-                    api.write_small_volume(&volume, content).await?;
+                    let volume = find_volume(&api.applied(), &volume)?.id;
+                    api.write_small_volume(volume, content).await?;
                 }
-                api.finish_vm_creation(vm, None, &validated.nvram, journal).await
+                api.finish_vm_creation(vm, InitialFirmware::default(), &validated.nvram, journal).await
             })
         })
         .await
@@ -133,13 +130,5 @@ impl DaemonApiService {
             network: network.map_err(|error| invalid("addresses", &error))?,
         };
         seed.disk().map_err(|error| ApiError::invalid(error.to_string()))
-    }
-
-    pub(crate) async fn write_small_volume(&self, volume: &str, content: Vec<u8>) -> Result<(), ApiError> {
-        let volume = find_volume(&self.applied(), volume)?.id;
-        let mut held = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
-        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
-        let released = held.release(written.is_ok()).await.map_err(hold_error);
-        written.map_err(|error| convert_error(error.into())).and(released)
     }
 }

@@ -1,7 +1,7 @@
 //! A VM's NVRAM volumes, for UEFI variables and TPM state. They are created with the VM unless the user names existing
 //! ones.
 
-use pollux_api::{ApiError, ErrorCode};
+use pollux_api::{ApiError, CreateVm, ErrorCode, Firmware};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command,
     id::{PoolId, ReplicaId, VolumeId},
@@ -188,12 +188,19 @@ impl DaemonApiService {
     }
 }
 
-/// The specification of a VM with these volumes, for checks of its needs before they exist.
-pub(crate) fn with_nvram(spec: &VmSpec, nvram: &[PlannedNvramVolume]) -> VmSpec {
+/// The kinds of NVRAM that a new VM needs, and for which its request names no volume.
+pub(crate) fn missing_nvram(request: &CreateVm) -> Vec<NvramKind> {
+    let firmware = request.firmware() == Firmware::Uefi && request.firmware_vars.is_none();
+    let tpm = request.has_tpm() && request.tpm_state.is_none();
+    firmware.then_some(FIRMWARE).into_iter().chain(tpm.then_some(TPM)).collect()
+}
+
+/// The specification of a VM with volumes of these kinds, for checks of its needs before they exist.
+pub(crate) fn with_nvram(spec: &VmSpec, kinds: impl IntoIterator<Item = NvramKind>) -> VmSpec {
     let mut spec = spec.clone();
     // The checks do not depend on the ids.
     let ids = (0..=u64::MAX).rev().map(VolumeId);
-    spec.disks.extend(nvram.iter().zip(ids).map(|(nvram, volume)| AttachedDisk { volume, role: nvram.kind.role }));
+    spec.disks.extend(kinds.into_iter().zip(ids).map(|(kind, volume)| AttachedDisk { volume, role: kind.role }));
     spec
 }
 

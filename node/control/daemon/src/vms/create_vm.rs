@@ -17,7 +17,7 @@ use crate::{
     peers::{rpc::ask, rpc_client},
     storage::{
         find_volume,
-        nvram::{FIRMWARE, PlannedNvramVolume, TPM, check_nvram_options, with_nvram},
+        nvram::{PlannedNvramVolume, check_nvram_options, missing_nvram, with_nvram},
     },
     vms::{
         cpu_baseline,
@@ -46,7 +46,8 @@ pub(crate) struct ValidatedNewVm {
 impl ValidatedNewVm {
     /// The complete spec, if the VM should start now.
     fn spec_if_starting(&self) -> Option<VmSpec> {
-        (self.desired == DesiredVmState::Running).then(|| with_nvram(&self.spec, &self.nvram))
+        (self.desired == DesiredVmState::Running)
+            .then(|| with_nvram(&self.spec, self.nvram.iter().map(|volume| volume.kind)))
     }
 }
 
@@ -73,14 +74,11 @@ impl DaemonApiService {
         let down = down_nodes(self.health().await.as_ref());
         let (uefi, tpm) = (request.firmware() == Firmware::Uefi, request.has_tpm());
         check_nvram_options(&name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
+        let missing = missing_nvram(&request);
         let spec = self.build_spec(state, request)?;
-        let lacks = [(FIRMWARE, uefi && spec.firmware().is_none()), (TPM, tpm && spec.tpm().is_none())];
-        let nvram = lacks
-            .into_iter()
-            .filter(|(_, lacks)| *lacks)
-            .map(|(kind, _)| PlannedNvramVolume::new(kind, state, &spec, &down));
+        let nvram = missing.iter().map(|kind| PlannedNvramVolume::new(*kind, state, &spec, &down));
         let nvram = nvram.collect::<Result<Vec<_>, _>>()?;
-        let full_spec = with_nvram(&spec, &nvram);
+        let full_spec = with_nvram(&spec, missing);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         state
             .check_protection(&full_spec, protection_from_api(protection))

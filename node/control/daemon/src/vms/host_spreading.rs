@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, CreateVm, Firmware};
+use pollux_api::{ApiError, CreateVm};
 use pollux_state::{
     ClusterState,
-    id::VolumeId,
     placement::{VmScheduler, VmToPlace},
-    vm::AttachedDisk,
 };
 
 use crate::{
     api_helpers::{DaemonApiService, down_nodes},
-    storage::find_pool_ids,
+    storage::{
+        find_pool_ids,
+        nvram::{missing_nvram, with_nvram},
+    },
     vms::scheduling,
 };
 
@@ -36,10 +37,7 @@ impl DaemonApiService {
         let pools = state.pools.values().filter(|pool| near.is_empty() || near.contains(&pool.id));
         let hosts = pools.map(|pool| pool.node).collect();
 
-        // The volumes for its firmware and its TPM do not exist yet; the scheduler only needs to know that it has them.
-        let mut spec = self.build_spec(state, vm.clone())?;
-        spec.disks.extend((vm.firmware() == Firmware::Uefi).then(|| AttachedDisk::firmware(VolumeId(u64::MAX))));
-        spec.disks.extend(vm.has_tpm().then(|| AttachedDisk::tpm(VolumeId(u64::MAX))));
+        let spec = with_nvram(&self.build_spec(state, vm.clone())?, missing_nvram(vm));
         let placement = scheduling::placement(state, vm.placement.clone())?;
         let guest = VmToPlace { id: None, spec: &spec, placement: &placement };
         let host = VmScheduler::new(state, down_nodes(self.health().await.as_ref())).emptiest_node(guest, &hosts);

@@ -256,7 +256,7 @@ impl DaemonApiService {
         if tpm && next.tpm().is_none() {
             nvram.push(PlannedNvramVolume::new(TPM, state, &next, &self.down().await)?);
         }
-        let full_spec = with_nvram(&next, &nvram);
+        let full_spec = with_nvram(&next, nvram.iter().map(|volume| volume.kind));
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         self.check_restartable(vm, &full_spec).await?;

@@ -8,6 +8,7 @@
 use std::path::PathBuf;
 
 use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportExportJobView, ImportVolume, PoolState};
+use pollux_disk::{DiskOp, perform};
 use pollux_http::Storage as _;
 use pollux_image::{
     DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
@@ -151,6 +152,14 @@ impl DaemonApiService {
             return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
         };
         Ok(volume)
+    }
+
+    /// Writes the content of a new volume whose replicas exist, in one request.
+    pub(crate) async fn write_small_volume(&self, volume: VolumeId, content: Vec<u8>) -> Result<(), ApiError> {
+        let mut held = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
+        let released = held.release(written.is_ok()).await.map_err(hold_error);
+        written.map_err(|error| convert_error(error.into())).and(released)
     }
 
     async fn copy_in(

@@ -19,7 +19,11 @@ use pollux_state::{
     validation::check_name,
 };
 
-use super::{durable_job::PendingJob, import::PreparedImport, vm_creation_journal::VmCreationJournal};
+use super::{
+    durable_job::PendingJob,
+    import::{PreparedImport, wait_for_replicas},
+    vm_creation_journal::VmCreationJournal,
+};
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     jobs::TransferProgress,
@@ -39,6 +43,14 @@ pub(super) struct NewVmVolumePlan {
     /// Imported quickly, and not counted in the progress.
     pub(super) seed: Option<PreparedImport>,
     pub(super) images: Vec<PreparedImport>,
+}
+
+/// The firmware settings of an imported VM, which a request cannot express.
+#[derive(Default)]
+pub(crate) struct InitialFirmware {
+    pub(crate) uuid: Option<SmbiosUuid>,
+    /// The content of its new firmware volume.
+    pub(crate) uefi_variables: Option<Vec<u8>>,
 }
 
 impl DaemonApiService {
@@ -138,19 +150,23 @@ impl DaemonApiService {
         if let Some(create) = empty {
             self.new_volume(create, journal).await?;
         }
-        self.finish_vm_creation(vm, None, nvram, journal).await.map(drop)
+        self.finish_vm_creation(vm, InitialFirmware::default(), nvram, journal).await.map(drop)
     }
 
     /// Creates the firmware and TPM volumes of a VM whose disks exist, and the VM.
     pub(crate) async fn finish_vm_creation(
         &self,
         mut vm: CreateVm,
-        uuid: Option<SmbiosUuid>,
+        mut firmware: InitialFirmware,
         nvram: &[PlannedNvramVolume],
         journal: &mut VmCreationJournal,
     ) -> Result<VmView, ApiError> {
         for volume in nvram {
-            self.new_volume(volume.create(), journal).await?;
+            let id = self.new_volume(volume.create(), journal).await?;
+            if let Some(variables) = firmware.uefi_variables.take_if(|_| volume.kind == FIRMWARE) {
+                wait_for_replicas(&self.0, id).await?;
+                Box::pin(self.write_small_volume(id, variables)).await?;
+            }
             let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
             *named = Some(volume.name.clone());
         }
@@ -160,7 +176,7 @@ impl DaemonApiService {
             self.set_managed_by(volume, &managed_by).await?;
         }
         let mut new = Box::pin(self.validate_new_vm(&state, vm)).await?;
-        new.spec.uuid = uuid;
+        new.spec.uuid = firmware.uuid;
         Box::pin(self.commit_new_vm(new)).await
     }
 }
