@@ -132,6 +132,7 @@ fn wrong_locations_are_refused_and_left_alone() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn repository_can_be_shared_with_restic() {
     let (mut vault, disk) = (Vault::new(), random(1, CHUNK));
     vault.key = RecoveryKey::from_input("a password of the user's choice");
