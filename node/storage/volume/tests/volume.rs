@@ -393,6 +393,9 @@ async fn writes_fail_until_the_last_pool_has_space() {
     poll_until(&mut volume, "all but the last to leave", || fixture.members().len() == 1).await;
     let is_reported = || handle.status().borrow().last_error.as_deref() == Some("the pool is full");
     poll_until(&mut volume, "the error to be reported", is_reported).await;
+    read(&mut volume, 0, 4096).await;
+    poll_until(&mut volume, "the successful read to be reported", || !is_reported()).await;
+    assert_eq!(handle.status().borrow().last_failure.as_deref(), Some("the pool is full"));
 
     fixture.fill([]);
     write(&mut volume, 8 << 20, 2, 65_536).await.unwrap();

@@ -572,7 +572,12 @@ impl GuestDrives {
         }
         let lately = |(at, _): &DiskFailures| at.elapsed() < Duration::from_millis(IO_RETRY_MS + FAILURE_EXPIRY_MS);
         let failed = self.state().failed.clone().filter(lately);
-        let named = |(disk, why): (usize, &str)| Some((self.volume(disk)?, why.to_owned()));
+        // A request that succeeded after the failed one has cleared the volume's `last_error`.
+        let named = |(disk, why): (usize, &str)| {
+            let AttachedDrive { volume, handle, .. } = self.all().into_iter().find(|it| it.slot == Some(disk))?;
+            let failure = handle.and_then(|handle| handle.status().borrow().last_failure.clone());
+            Some((volume, failure.unwrap_or_else(|| why.to_owned())))
+        };
         failed.into_iter().flat_map(|(_, disks)| disks).filter_map(named).collect()
     }
 
@@ -580,11 +585,6 @@ impl GuestDrives {
     /// reason.
     pub(super) fn unsaved(&self) -> Option<(VolumeId, Duration, String)> {
         self.flash_volumes.iter().find_map(|(volume, handle)| handle.unsaved().map(|(age, why)| (*volume, age, why)))
-    }
-
-    /// The volume in this disk slot.
-    fn volume(&self, at: usize) -> Option<VolumeId> {
-        self.state().drives.iter().find(|attached| attached.slot == Some(at)).map(|attached| attached.volume)
     }
 
     /// Ends the drives; when this returns, this machine uses no volume.

@@ -107,6 +107,8 @@ pub struct VolumeStatus {
     pub pending: usize,
     /// The error of the last failed request, until one succeeds.
     pub last_error: Option<String>,
+    /// The same, also after others have succeeded: the guest may still be waiting for the failed one.
+    pub last_failure: Option<String>,
     /// The reason why it can no longer be used from here, if so.
     pub stopped: Option<MirrorStopReason>,
     /// Replicas from which the secondary of a lockstep guest may resume. They must not be removed.
@@ -352,7 +354,8 @@ impl Volume {
         let status = VolumeStatus {
             replicas: snapshot.replicas.into_iter().map(replica).collect(),
             pending: snapshot.pending,
-            last_error: self.last_error.clone(),
+            last_error: self.last_failure.clone().filter(|_| self.last_request_failed),
+            last_failure: self.last_failure.clone(),
             stopped: self.stopped,
             rollback_replicas: self.peers.rollback_replicas(),
         };

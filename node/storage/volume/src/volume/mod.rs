@@ -115,7 +115,8 @@ pub struct Volume {
     /// It has all acknowledged writes, and only the right to write went elsewhere.
     relinquished: bool,
     /// The error of the last failed request, for display.
-    last_error: Option<String>,
+    last_failure: Option<String>,
+    last_request_failed: bool,
 }
 
 /// The receiver of a request's result.
@@ -249,10 +250,11 @@ impl Volume {
         };
         match requester {
             Requester::Guest(tag) => {
-                let failure = answer.inspect_err(|failure| {
+                self.last_request_failed = answer.is_err();
+                if let Err(failure) = answer {
                     tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
-                });
-                self.last_error = failure.err().map(|failure| failure.to_string());
+                    self.last_failure = Some(failure.to_string());
+                }
                 self.done.push(DiskOpCompletion { tag, result });
             }
             // The caller may have stopped waiting.

@@ -217,7 +217,8 @@ impl Volume {
             is_finish_requested: false,
             stopped: None,
             relinquished: false,
-            last_error: None,
+            last_failure: None,
+            last_request_failed: false,
         };
         for (id, boot_id) in plan.handover.into_iter().flat_map(|handover| handover.boots) {
             if !connected.contains_key(&id) && replicas.contains(&id) {
