@@ -152,11 +152,11 @@ impl HostHypervisorBackend for FakeHost {
         self.hosts.state.borrow().blockers.get(&self.node).cloned().unwrap_or_default()
     }
 
-    /// A guest writes nothing to its disks, and sees their sizes.
     fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {
         Some(b"fallback entries".repeat(256))
     }
 
+    /// A guest writes nothing to its disks, and sees their sizes.
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>) {
         assert!(self.disks.set(disks).is_ok(), "a daemon sets this once");
     }

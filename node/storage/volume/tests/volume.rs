@@ -391,16 +391,16 @@ async fn writes_fail_until_the_last_pool_has_space() {
     let refused = write(&mut volume, 8 << 20, 2, 65_536).await;
     assert!(matches!(refused, Err(DiskError::NoSpace { offset: 0x0080_0000, bytes: 65_536 })), "{refused:?}");
     poll_until(&mut volume, "all but the last to leave", || fixture.members().len() == 1).await;
-    let is_reported = || handle.status().borrow().last_error.as_deref() == Some("the pool is full");
+    let is_reported = || handle.status().borrow().current_error().as_deref() == Some("the pool is full");
     poll_until(&mut volume, "the error to be reported", is_reported).await;
     read(&mut volume, 0, 4096).await;
     poll_until(&mut volume, "the successful read to be reported", || !is_reported()).await;
-    assert_eq!(handle.status().borrow().last_failure.as_deref(), Some("the pool is full"));
+    assert_eq!(handle.status().borrow().last_error.as_deref(), Some("the pool is full"));
 
     fixture.fill([]);
     write(&mut volume, 8 << 20, 2, 65_536).await.unwrap();
     poll_until(&mut volume, "both in the set", || fixture.members() == [R1, R2].into()).await;
-    poll_until(&mut volume, "the error to clear", || handle.status().borrow().last_error.is_none()).await;
+    poll_until(&mut volume, "the error to clear", || handle.status().borrow().current_error().is_none()).await;
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
 }

@@ -561,7 +561,7 @@ impl GuestDrives {
         let stalled = self.all().into_iter().filter_map(|AttachedDrive { volume, role, handle, .. }| {
             let status = handle?.status();
             let status = status.borrow();
-            let why = status.stopped.map(|over| over.to_string()).or_else(|| status.last_error.clone())?;
+            let why = status.stopped.map(|over| over.to_string()).or_else(|| status.current_error())?;
             // The guest does not wait for its firmware's, or its TPM's.
             (!matches!(role, DiskRole::Firmware | DiskRole::Tpm)).then_some((volume, why))
         });
@@ -572,10 +572,10 @@ impl GuestDrives {
         }
         let lately = |(at, _): &DiskFailures| at.elapsed() < Duration::from_millis(IO_RETRY_MS + FAILURE_EXPIRY_MS);
         let failed = self.state().failed.clone().filter(lately);
-        // A request that succeeded after the failed one has cleared the volume's `last_error`.
+        // Another request may have succeeded since the one that QEMU reports.
         let named = |(disk, why): (usize, &str)| {
             let AttachedDrive { volume, handle, .. } = self.all().into_iter().find(|it| it.slot == Some(disk))?;
-            let failure = handle.and_then(|handle| handle.status().borrow().last_failure.clone());
+            let failure = handle.and_then(|handle| handle.status().borrow().last_error.clone());
             Some((volume, failure.unwrap_or_else(|| why.to_owned())))
         };
         failed.into_iter().flat_map(|(_, disks)| disks).filter_map(named).collect()

@@ -26,6 +26,7 @@ pub(super) fn copy_progress<'a>(
 
 impl From<VolumeStatus> for LiveVolumeStatus {
     fn from(status: VolumeStatus) -> Self {
+        let trouble = status.current_error().or_else(|| status.stopped.map(|over| over.to_string()));
         let replicas = status.replicas.into_iter().map(|it| LiveReplicaStatus {
             id: it.id.0,
             sound: it.healthy,
@@ -34,10 +35,6 @@ impl From<VolumeStatus> for LiveVolumeStatus {
             copied: it.copied,
             why: it.last_error,
         });
-        Self {
-            replicas: replicas.collect(),
-            open: status.pending as u64,
-            trouble: status.last_error.or_else(|| status.stopped.map(|over| over.to_string())),
-        }
+        Self { replicas: replicas.collect(), open: status.pending as u64, trouble }
     }
 }

@@ -105,14 +105,22 @@ pub struct VolumeStatus {
     pub replicas: Vec<ReplicaState>,
     /// Requests of the guest in flight.
     pub pending: usize,
-    /// The error of the last failed request, until one succeeds.
+    /// The error of the last failed request. It outlasts later successes: the guest may still wait for that request.
     pub last_error: Option<String>,
-    /// The same, also after others have succeeded: the guest may still be waiting for the failed one.
-    pub last_failure: Option<String>,
+    /// True until a request succeeds after that error.
+    pub last_request_failed: bool,
     /// The reason why it can no longer be used from here, if so.
     pub stopped: Option<MirrorStopReason>,
     /// Replicas from which the secondary of a lockstep guest may resume. They must not be removed.
     pub rollback_replicas: Vec<ReplicaId>,
+}
+
+impl VolumeStatus {
+    /// The error of the most recent request, if it failed.
+    #[must_use]
+    pub fn current_error(&self) -> Option<String> {
+        self.last_error.clone().filter(|_| self.last_request_failed)
+    }
 }
 
 /// The state of a replica, as the volume sees it.
@@ -354,8 +362,8 @@ impl Volume {
         let status = VolumeStatus {
             replicas: snapshot.replicas.into_iter().map(replica).collect(),
             pending: snapshot.pending,
-            last_error: self.last_failure.clone().filter(|_| self.last_request_failed),
-            last_failure: self.last_failure.clone(),
+            last_error: self.last_error.clone(),
+            last_request_failed: self.last_request_failed,
             stopped: self.stopped,
             rollback_replicas: self.peers.rollback_replicas(),
         };

@@ -115,7 +115,7 @@ pub struct Volume {
     /// It has all acknowledged writes, and only the right to write went elsewhere.
     relinquished: bool,
     /// The error of the last failed request, for display.
-    last_failure: Option<String>,
+    last_error: Option<String>,
     last_request_failed: bool,
 }
 
@@ -253,7 +253,7 @@ impl Volume {
                 self.last_request_failed = answer.is_err();
                 if let Err(failure) = answer {
                     tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
-                    self.last_failure = Some(failure.to_string());
+                    self.last_error = Some(failure.to_string());
                 }
                 self.done.push(DiskOpCompletion { tag, result });
             }

@@ -217,7 +217,7 @@ impl Volume {
             is_finish_requested: false,
             stopped: None,
             relinquished: false,
-            last_failure: None,
+            last_error: None,
             last_request_failed: false,
         };
         for (id, boot_id) in plan.handover.into_iter().flat_map(|handover| handover.boots) {
