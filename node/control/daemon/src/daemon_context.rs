@@ -19,7 +19,7 @@ use pollux_raft::Consensus;
 use pollux_state::{ClusterState, id::NodeId};
 use pollux_state_dir::dir::StateDir;
 use pollux_wire::rpc_error_codes::RemoteError;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use crate::{
     jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
@@ -64,7 +64,7 @@ pub(crate) struct DaemonContext {
     pub(crate) minter: IdGenerator,
     /// The wall clock, for log entries and display.
     pub(crate) wall: WallClock,
-    pub(crate) vms: OnceLock<VmActorRegistry>,
+    pub(crate) vms: SetOnce<VmActorRegistry>,
     pub(crate) volumes: OnceLock<NodeStorage>,
 }
 

@@ -66,6 +66,10 @@ pub(crate) struct FakeHostState {
     pub(crate) stall_checks_for: Option<String>,
     /// The VMs that hosts were asked about, and when.
     pub(crate) checks: Vec<(String, Instant)>,
+    /// The time that a daemon needs to start after it has announced its incarnation.
+    pub(crate) start_delay: Duration,
+    /// Number of daemons that have announced their incarnation.
+    pub(crate) incarnations: u32,
     /// Daemons can keep their guests for the next incarnation.
     pub(crate) keeps_guests: bool,
     /// Number of guests kept that way.
@@ -162,6 +166,8 @@ impl HostHypervisorBackend for FakeHost {
     }
 
     async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<()> {
+        self.hosts.change(|state| state.incarnations += 1);
+        tokio::time::sleep(self.hosts.state().start_delay).await;
         Ok(())
     }
 

@@ -1,5 +1,7 @@
 //! Following and queueing of migrations.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use crate::harness::{TestCluster, wait_until};
@@ -35,6 +37,20 @@ fn migration_result_sets_the_exit_code() {
     assert_eq!((&web["node"], &web["runtime"]), (&"n2".into(), &"running".into()), "it stayed");
     // The other node finds out without being notified.
     wait_until("the same on the other node", || cluster.json_on("n2", "vm show web"), |there| *there == web);
+}
+
+#[test]
+fn migration_waits_for_a_target_that_is_still_starting() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
+    cluster.stop("n3");
+    cluster.set_fakes(|fakes| (fakes.start_delay, fakes.incarnations) = (Duration::from_secs(2), 0));
+    cluster.start("n3");
+    wait_until("the new incarnation", || cluster.fake_state().incarnations, |count| *count > 0);
+    cluster.wait_json("node show n3", |node| node["health"] == "alive");
+
+    cluster.run("vm migrate web --to n3").success();
+    assert_eq!(cluster.json("vm show web")["node"], "n3");
 }
 
 #[test]

@@ -28,7 +28,10 @@ use pollux_state_dir::{
 };
 use pollux_vm::{VmReplicatedState, VmTimeouts};
 use pollux_wire::rpc_error_codes::RemoteError;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{SetOnce, watch},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -468,7 +471,7 @@ async fn open_daemon(
         rpc_handler: rpc_handlers::handle_rpc,
         minter: IdGenerator::random(),
         wall: WallClock::default(),
-        vms: OnceLock::new(),
+        vms: SetOnce::new(),
         volumes: OnceLock::new(),
     });
     service.open(daemon.clone());

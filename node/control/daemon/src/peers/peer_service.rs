@@ -3,6 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -27,6 +28,9 @@ use crate::{
     peers::rpc_handlers,
     vms::{console, screen},
 };
+
+/// Maximum time for which a migration waits for this daemon to finish starting.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The service of a daemon. The endpoint is bound before the rest of the daemon exists; until then, peers are told to
 /// try again.
@@ -94,6 +98,10 @@ impl PeerRequestHandler for PeerService {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(daemon) = self.daemon.get() else { return };
+            // Other nodes see the new incarnation, and may migrate a VM to it, before it manages VMs.
+            if matches!(kind, VM_CONTROL | VM_PAGES) {
+                let _ = tokio::time::timeout(START_TIMEOUT, daemon.vms.wait()).await;
+            }
             let (Some(vms), Some(volumes)) = (daemon.vms(), daemon.volumes()) else { return };
             let node = peer.node;
             let malformed =
