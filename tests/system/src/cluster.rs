@@ -583,6 +583,25 @@ impl TestCluster {
         let before = self.node(node, node).incarnation;
         self.kill(node);
         self.start_node(node);
+        self.wait_new_incarnation(node, before);
+    }
+
+    /// Stops a daemon, and starts `program` in its place. Waits for its new incarnation, because the last heartbeat of
+    /// the old one keeps the node alive for a moment.
+    ///
+    /// # Panics
+    /// On timeout.
+    #[track_caller]
+    pub fn upgrade(&self, node: &str, program: &Path) {
+        let before = self.node(node, node).incarnation;
+        self.stop(node);
+        self.install(node, program);
+        self.start_node(node);
+        self.wait_new_incarnation(node, before);
+    }
+
+    #[track_caller]
+    fn wait_new_incarnation(&self, node: &str, before: u64) {
         wait_for(&format!("the new incarnation of {node}"), SETTLE, || {
             let now: Node = self.pollux(node, &["node", "show", node]).try_json()?;
             if now.incarnation > before { Ok(()) } else { Err(format!("{now:?}")) }

@@ -26,9 +26,7 @@ fn vm_migrates_between_successive_releases() {
         if cluster.vm(node, "web").owner() == node {
             cluster.migrate(aside, aside);
         }
-        cluster.stop(node);
-        cluster.install(node, &newer);
-        cluster.start_node(node);
+        cluster.upgrade(node, &newer);
         cluster.wait_all_alive();
         // From the old to the new, and back where there still is an old one.
         cluster.migrate(aside, node);
