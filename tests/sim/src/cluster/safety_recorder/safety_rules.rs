@@ -197,6 +197,11 @@ fn lost_secondary_needlessly(before: &ClusterState, old: &Vm, after: &ClusterSta
         |vm: &Vm| vm.protection == Protection::Lockstep && vm.effective_desired() == DesiredVmState::Running;
     let is_lost = before.level >= SUCCESSORS_SINCE && !new.has_synced_secondary();
     let Some(secondary) = old.owner_and_secondary().1.filter(|_| is_lost) else { return false };
+    // The guest died with its owner's daemon, perhaps a whole takeover timeout ago. Whether it should have survived
+    // that is checked in `on_phase_change`.
+    if old.phase.owner().is_some_and(|owner| !before.is_current(owner)) {
+        return false;
+    }
     let has_to_go = before.unwanted_pair(old).is_some() || before.awaits_unpairing(old.id);
     let is_unfit = after.unsynced_volume_on(&new.spec, secondary.node).is_some();
     is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit
