@@ -155,9 +155,9 @@ impl KernelNicFence {
         self.update(|permit, _| permit.deadline = Duration::ZERO);
     }
 
-    /// Locks the fence so that no earlier request unlocks it. Later permissions are valid for `time`.
-    pub(crate) fn reset(&self, time: Duration) {
-        self.update(|permit, _| *permit = NicSendPermit::new(time));
+    /// Locks the fence so that no earlier request but `keep` unlocks it. Later permissions are valid for `time`.
+    pub(crate) fn reset(&self, time: Duration, keep: Option<u32>) {
+        self.update(|permit, _| permit.reset(time, keep));
     }
 
     /// Number of frames that the kernel has dropped.

@@ -368,9 +368,9 @@ impl NicPortHandle {
         self.held.clone()
     }
 
-    /// Revokes the kernel's current permission. Later ones last for `time`.
-    pub fn reset_fence(&self, time: Duration) {
-        self.fence.iter().for_each(|fence| fence.reset(time));
+    /// Revokes the kernel's current permission, and all requests but `keep`. Later permissions last for `time`.
+    pub fn reset_fence(&self, time: Duration, keep: Option<u32>) {
+        self.fence.iter().for_each(|fence| fence.reset(time, keep));
     }
 
     /// The counters as of the last frames moved. Drops in the kernel are added once a second.

@@ -215,7 +215,7 @@ fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
         let (tap, fence) = fenced_tap(Duration::from_secs(3600)).await;
         let guest = NicPortWithFakeQemu::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.reset_fence(FENCE_PERIOD);
+        guest.port.reset_fence(FENCE_PERIOD, None);
 
         ip(&["link", "delete", "px1n0"]);
         guest.send_until_written(1).await;

@@ -140,6 +140,15 @@ fn lockstep_guest_stays_reachable_when_latency_exceeds_fence() {
     assert_eq!((outcome.faults.total(), outcome.restarts), (2, 0), "{outcome:?}");
 }
 
+/// With this seed the secondary is the leader, so each exchange with the log takes two slow round trips. The limit, in
+/// simulated time, has room for one exchange but not for two.
+#[test]
+fn ending_a_pair_needs_one_exchange_with_a_slow_leader() {
+    let fault = "{ do = 'slow', on = 'second:c-lockstep', for = '3s' }";
+    let outcome = run_scenario(&format!("within = {{ lockstep = '1500ms' }}\nfault = [{fault}]"));
+    assert_eq!((outcome.faults.total(), outcome.takeovers, outcome.restarts), (1, 0, 0), "{outcome:?}");
+}
+
 #[test]
 fn unsupported_scenarios_are_refused_with_reason() {
     let refused = |fault: &str| scenario(&format!("[[fault]]\n{fault}")).expect_err("it cannot be simulated");

@@ -96,6 +96,8 @@ pub(super) struct VmActor {
     proposals: HashMap<VmEffectTicket, CancellationToken>,
     /// The read in progress; a newer one replaces it.
     pending_read: CancellationToken,
+    /// The read that runs beside the last proposal to end this primary's pair.
+    end_pair_read: Option<lockstep_output_gate::EndPairRead>,
     /// Cancelled when the actor ends.
     ended: CancellationToken,
     /// Number of the current machine; a session's reports about an older one are dropped.
@@ -175,6 +177,7 @@ impl VmActor {
             worker,
             proposals: HashMap::new(),
             pending_read: CancellationToken::new(),
+            end_pair_read: None,
             machine: 0,
             reports,
             reporter,

@@ -216,8 +216,13 @@ pub trait Guest: ReplicableGuest {
     }
 
     /// Advances the running guest to `generation`. From now on each fence renewal lasts for `time`; earlier ones
-    /// expire.
-    async fn advance(&self, _generation: Generation, _time: Duration) -> GuestResult<()> {
+    /// expire, and so do all timestamped requests but `keep`.
+    async fn advance(
+        &self,
+        _generation: Generation,
+        _time: Duration,
+        _keep: Option<VmEffectTicket>,
+    ) -> GuestResult<()> {
         Err(ReplicatedGuestError::new("this guest cannot be protected"))
     }
 

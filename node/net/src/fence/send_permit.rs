@@ -9,7 +9,7 @@ pub(super) struct NicSendPermit {
     /// The duration of each new permission.
     pub(super) time: Duration,
     pub(super) deadline: Duration,
-    /// Outstanding log requests, each with the time when its response becomes too old.
+    /// Outstanding log requests, each with the time at which it was made.
     pending: BTreeMap<u32, Duration>,
 }
 
@@ -19,12 +19,19 @@ impl NicSendPermit {
     }
 
     pub(super) fn stamp_request(&mut self, request: u32, now: Duration) {
-        self.pending.retain(|_, until| now < *until);
-        self.pending.insert(request, now + self.time.min(RESPONSE_MAX_AGE));
+        self.pending.retain(|_, made| now < *made + RESPONSE_MAX_AGE);
+        self.pending.insert(request, now);
     }
 
     pub(super) fn unlock(&mut self, request: u32, now: Duration) -> bool {
-        self.pending.remove(&request).is_some_and(|until| self.extend_before(until, now))
+        let max_age = self.time.min(RESPONSE_MAX_AGE);
+        self.pending.remove(&request).is_some_and(|made| self.extend_before(made + max_age, now))
+    }
+
+    /// Revokes the permission and forgets all requests but `keep`, whose age still counts from when it was made.
+    pub(super) fn reset(&mut self, time: Duration, keep: Option<u32>) {
+        self.pending.retain(|request, _| Some(*request) == keep);
+        (self.time, self.deadline) = (time, Duration::ZERO);
     }
 
     pub(super) fn renew(&mut self, now: Duration) -> bool {
@@ -55,6 +62,26 @@ mod tests {
 
         assert!(!permit.unlock(2, RESPONSE_MAX_AGE) && !permit.renew(deadline));
         assert_eq!(permit.deadline, deadline);
+    }
+
+    #[test]
+    fn only_the_kept_request_survives_a_reset_and_it_keeps_its_age() {
+        const PAIR_TIME: Duration = Duration::from_millis(200);
+        let after_reset = || {
+            let mut permit = NicSendPermit::new(PAIR_TIME);
+            permit.stamp_request(1, Duration::ZERO);
+            permit.stamp_request(2, PAIR_TIME * 2);
+            permit.stamp_request(3, PAIR_TIME * 2);
+            assert!(permit.unlock(3, PAIR_TIME * 2));
+            permit.reset(TIME, Some(1));
+            permit
+        };
+
+        let mut permit = after_reset();
+        assert!(!permit.renew(PAIR_TIME * 2) && !permit.unlock(2, PAIR_TIME * 2));
+        assert!(permit.unlock(1, PAIR_TIME * 3));
+        assert_eq!(permit.deadline, PAIR_TIME * 3 + TIME);
+        assert!(!after_reset().unlock(1, RESPONSE_MAX_AGE));
     }
 
     #[test]

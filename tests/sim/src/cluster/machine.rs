@@ -280,8 +280,14 @@ impl Guest for SimQemu {
         self.nic.lock().fence.renew()
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), ReplicatedGuestError> {
-        self.nic.lock().advance(generation, time).map_err(|refused| ReplicatedGuestError(refused.to_string()))
+    async fn advance(
+        &self,
+        generation: Generation,
+        time: Duration,
+        keep: Option<VmEffectTicket>,
+    ) -> Result<(), ReplicatedGuestError> {
+        let keep = keep.map(|ticket| ticket.0);
+        self.nic.lock().advance(generation, time, keep).map_err(|refused| ReplicatedGuestError(refused.to_string()))
     }
 
     fn hold_count(&self) -> u64 {

@@ -106,9 +106,14 @@ impl SimNic {
     }
 
     /// Continues under `generation`. From now on each fence grant lasts for `time`.
-    pub(super) fn advance(&mut self, generation: Generation, time: Duration) -> Result<(), FrameGateOpenError> {
+    pub(super) fn advance(
+        &mut self,
+        generation: Generation,
+        time: Duration,
+        keep: Option<u64>,
+    ) -> Result<(), FrameGateOpenError> {
         self.open(generation)?;
-        self.fence.reset(time);
+        self.fence.reset(time, keep);
         Ok(())
     }
 

@@ -6,11 +6,13 @@ use std::{collections::BTreeMap, time::Duration};
 use pollux_state::limits::{CONFIRMATION_AGE_MS, FENCE_MS};
 use tokio::time::Instant;
 
+const REPLY_AGE_MAX: Duration = Duration::from_millis(CONFIRMATION_AGE_MS);
+
 /// Starts locked.
 pub(super) struct SimKernelNicFence {
     /// Frames pass until then.
     open_until: Option<Instant>,
-    /// Pending requests, each with the deadline for its reply.
+    /// Pending requests, each with the time at which it was made.
     requests: BTreeMap<u64, Instant>,
     /// Duration of later permissions.
     time: Duration,
@@ -24,14 +26,14 @@ impl SimKernelNicFence {
     /// Call this before sending the request.
     pub(super) fn note_request(&mut self, request: u64) {
         let now = Instant::now();
-        self.requests.retain(|_, until| *until > now);
-        self.requests.insert(request, now + self.time.min(Duration::from_millis(CONFIRMATION_AGE_MS)));
+        self.requests.retain(|_, made| now < *made + REPLY_AGE_MAX);
+        self.requests.insert(request, now);
     }
 
     /// Handles the reply to a request. Returns `false` if it is too late.
     pub(super) fn unlock(&mut self, request: u64) -> bool {
         let now = Instant::now();
-        let granted = self.requests.remove(&request).is_some_and(|until| now < until);
+        let granted = self.requests.remove(&request).is_some_and(|made| now < made + self.time.min(REPLY_AGE_MAX));
         if granted {
             self.open_until = Some(now + self.time);
         }
@@ -45,9 +47,10 @@ impl SimKernelNicFence {
         renewed
     }
 
-    /// Sets the duration of future grants, and invalidates all pending requests.
-    pub(super) fn reset(&mut self, time: Duration) {
-        *self = Self { time, ..Self::locked() };
+    /// Sets the duration of future grants, and invalidates all pending requests but `keep`.
+    pub(super) fn reset(&mut self, time: Duration, keep: Option<u64>) {
+        self.requests.retain(|request, _| Some(*request) == keep);
+        (self.time, self.open_until) = (time, None);
     }
 
     pub(super) fn lock(&mut self) {

@@ -9,6 +9,7 @@ use pollux_state::{
     vm::Vm,
 };
 use pollux_vm::{VmEffectTicket, VmEvent};
+use tokio::sync::oneshot;
 
 use super::{VmActor, VmActorMessage};
 use crate::{error::VmRequestError, hypervisor_traits::Guest, replicated_log::ReplicatedLog};
@@ -19,13 +20,21 @@ const RETRY_MS: u64 = 100;
 /// First ticket of these reads, distinct from the core's, which start at 1.
 const FIRST_TICKET: u64 = 1 << 30;
 
+/// A linearizable read that began with the proposal to end a pair. If it succeeds in time, clients do not wait for a
+/// second exchange with the leader after the commit.
+pub(super) struct EndPairRead {
+    /// The request that the kernel timestamped before the read began.
+    ticket: VmEffectTicket,
+    succeeded: oneshot::Receiver<bool>,
+}
+
 impl VmActor {
     /// The log has recorded that the secondary protects the guest: only output that it has acknowledged is released.
     pub(super) async fn on_protected(&mut self, generation: Generation) {
         // From now on the secondary's acknowledgements replace the lease.
         self.shared.leases.unregister(self.vm);
         let Some(guest) = self.guest() else { return };
-        match (guest.advance(generation, Duration::from_millis(PAIR_FENCE_MS)).await, &self.primary) {
+        match (guest.advance(generation, Duration::from_millis(PAIR_FENCE_MS), None).await, &self.primary) {
             (Ok(()), Some(primary)) => primary.set_protected(),
             (Ok(()), None) => self.fail_later(VmEvent::SessionLost("the connection was lost".into())),
             (Err(error), _) => self.fail_later(VmEvent::SessionLost(error.to_string())),
@@ -71,6 +80,16 @@ impl VmActor {
         Ok(())
     }
 
+    /// Starts the [`EndPairRead`] for the proposal `ticket`, which the kernel has timestamped.
+    pub(super) fn read_beside_end_pair(&mut self, ticket: VmEffectTicket) {
+        let (log, (result, succeeded)) = (self.shared.log.clone(), oneshot::channel());
+        self.end_pair_read = Some(EndPairRead { ticket, succeeded });
+        self.shared.spawn(self.ended.child_token().run_until_cancelled_owned(async move {
+            // A later read may have replaced this one.
+            let _ = result.send(log.catch_up(Duration::from_millis(READ_TIMEOUT_MS)).await.is_ok());
+        }));
+    }
+
     /// The log has recorded that the guest runs without a secondary: held output is released, once the kernel allows
     /// it.
     pub(super) async fn run_unprotected(&mut self, generation: Generation) {
@@ -78,8 +97,10 @@ impl VmActor {
             primary.end("the owner continues without a secondary");
         }
         self.end_successor(Some("its pair has ended"));
+        let early_read = self.end_pair_read.take();
         let Some(guest) = self.guest() else { return };
-        if let Err(error) = guest.advance(generation, Duration::from_millis(FENCE_MS)).await {
+        let keep = early_read.as_ref().map(|read| read.ticket);
+        if let Err(error) = guest.advance(generation, Duration::from_millis(FENCE_MS), keep).await {
             return self.fail_later(VmEvent::MachineExited(format!("cannot leave lockstep: {error}")));
         }
         let (log, cancel, vm, me) = (self.shared.log.clone(), self.ended.child_token(), self.vm, self.me);
@@ -88,33 +109,57 @@ impl VmActor {
         let number = guest.hold_count();
         let (sender, machine) = (self.sender.clone(), self.machine);
         self.shared.spawn(cancel.run_until_cancelled_owned(async move {
-            confirm_and_release(&*log, &*guest, (vm, me, generation), number).await;
+            let ownership = (vm, me, generation);
+            // The early read may still be waiting for a leader that has died, so a new one does not wait for it.
+            let unlocked = tokio::select! {
+                biased;
+                true = unlock_with_early_read(&*log, &*guest, ownership, early_read) => true,
+                unlocked = unlock_with_new_read(&*log, &*guest, ownership) => unlocked,
+            };
+            if unlocked {
+                guest.stop_holding(number).await;
+            }
             // If the actor is gone, the machine has ended, too.
             let _ = sender.send(VmActorMessage::Machine { number: machine, event: VmEvent::Unpaired }).await;
         }));
     }
 }
 
-/// Releases held output, once the log has confirmed that this node runs the guest and the kernel has accepted that
-/// answer.
-async fn confirm_and_release(
+/// Unlocks the fence with the read that ran beside the proposal. `false`: that read failed or is too old.
+async fn unlock_with_early_read(
     log: &dyn ReplicatedLog,
     guest: &dyn Guest,
     (vm, me, generation): (VmId, Owner, Generation),
-    number: u64,
-) {
+    read: Option<EndPairRead>,
+) -> bool {
+    let Some(EndPairRead { ticket, succeeded }) = read else { return false };
+    // The end of the pair is committed, but the leader's reply can say so before the local log does.
+    let owns = |vm: &Vm| vm.phase.owner() == Some(me) && vm.generation <= generation;
+    succeeded.await == Ok(true)
+        && log.watch().borrow().state.vms.get(&vm).is_some_and(owns)
+        && guest.unlock_fence(ticket)
+}
+
+/// Reads the log until it confirms that this node runs the guest and the kernel accepts that answer. `false`: this
+/// node no longer owns the guest.
+async fn unlock_with_new_read(
+    log: &dyn ReplicatedLog,
+    guest: &dyn Guest,
+    (vm, me, generation): (VmId, Owner, Generation),
+) -> bool {
     for ticket in FIRST_TICKET.. {
         guest.stamp_request(VmEffectTicket(ticket));
         if log.catch_up(Duration::from_millis(READ_TIMEOUT_MS)).await.is_ok() {
             let owns = |vm: &Vm| (vm.phase.owner(), vm.generation) == (Some(me), generation);
             if !log.watch().borrow().state.vms.get(&vm).is_some_and(owns) {
                 // Another node has the right to run it now. The core learns that from the log as well, perhaps later.
-                return;
+                break;
             }
             if guest.unlock_fence(VmEffectTicket(ticket)) {
-                return guest.stop_holding(number).await;
+                return true;
             }
         }
         tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
     }
+    false
 }

@@ -47,6 +47,9 @@ impl VmActor {
         if let Some(guest) = self.guest() {
             guest.stamp_request(ticket);
         }
+        if self.primary.is_some() && matches!(proposal.command, Command::Vm(VmCommand::EndPair { .. })) {
+            self.read_beside_end_pair(ticket);
+        }
         self.shared.spawn(cancel.run_until_cancelled_owned(async move {
             if matches!(proposal.command, Command::Vm(VmCommand::Switchover { .. })) {
                 failpoints::at(Failpoint::Switchover).await;

@@ -328,8 +328,8 @@ impl Guest for QemuGuest {
         self.nics.try_each_fence("unlock", |port| port.unlock(fence_key(ticket)))
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> GuestResult<()> {
-        self.nics.advance(generation, time).await
+    async fn advance(&self, generation: Generation, time: Duration, keep: Option<VmEffectTicket>) -> GuestResult<()> {
+        self.nics.advance(generation, time, keep.map(fence_key)).await
     }
 
     fn hold_count(&self) -> u64 {

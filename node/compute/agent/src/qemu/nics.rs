@@ -110,8 +110,8 @@ impl GuestNics {
         Ok(())
     }
 
-    /// Advances to `generation`; from now on each fence renewal lasts for `time`.
-    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> GuestResult<()> {
+    /// Advances to `generation`; from now on each fence renewal lasts for `time`. Only the request `keep` stays valid.
+    pub(super) async fn advance(&self, generation: Generation, time: Duration, keep: Option<u32>) -> GuestResult<()> {
         let ports = self.ports.read().await;
         self.settings.lock().advanced = Some((generation, time));
         for (_, port) in &*ports {
@@ -119,7 +119,7 @@ impl GuestNics {
                 Ok(()) | Err(PortGateOpenError::Ended(_)) => {}
                 Err(error) => return Err(error_context("a NIC's gate")(error)),
             }
-            port.reset_fence(fence_time(time));
+            port.reset_fence(fence_time(time), keep);
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl GuestNics {
         let mut ports = self.ports.write().await;
         let NicSettingsForHotplug { advanced, held } = *self.settings.lock();
         if let Some((_, time)) = advanced {
-            port.reset_fence(fence_time(time));
+            port.reset_fence(fence_time(time), None);
         }
         if let Some((number, epoch)) = held {
             // A port that has ended sends nothing.
