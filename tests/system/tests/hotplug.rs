@@ -18,6 +18,15 @@ fn wait_devices(guest: &TestGuestClient, devices: &str) {
     });
 }
 
+/// Checks that eth1 sends and receives. It shares its network with eth0, so it must neither use eth0's address nor answer
+/// for it: the client would cache eth1's MAC address, and lose the guest for up to a minute when that NIC is removed.
+fn ping_from_second_nic(guest: &TestGuestClient) {
+    const SECOND_ADDRESS: &str = "10.78.0.11";
+    guest.shell("echo 1 > /proc/sys/net/ipv4/conf/eth1/arp_ignore");
+    guest.shell(&format!("ip address replace {SECOND_ADDRESS}/32 dev eth1 && ip link set eth1 up"));
+    guest.shell(&format!("arping -f -c 20 -I eth1 -s {SECOND_ADDRESS} {CLIENT_ADDRESS}"));
+}
+
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn disks_and_nics_are_hotplugged_and_removed() {
@@ -36,8 +45,7 @@ fn disks_and_nics_are_hotplugged_and_removed() {
     let second = vm["nics"][1]["mac"].as_str().expect("an address");
     wait_devices(&guest, "vda vdb eth0 eth1");
     guest.shell("printf kept | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
-    // The new NIC sends and receives.
-    guest.shell(&format!("ip link set eth1 up && arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
+    ping_from_second_nic(&guest);
     let taken = cluster.run("n1", "volume attach logs --vm web");
     taken.assert_refused(exit::CONFLICT, &["VM web already has volume logs"]);
 
@@ -45,7 +53,7 @@ fn disks_and_nics_are_hotplugged_and_removed() {
     cluster.migrate("n1", "n2");
     assert_eq!(list_devices(&guest), "vda vdb eth0 eth1");
     assert_eq!(guest.shell("head -c 4 /dev/vdb"), "kept");
-    guest.shell(&format!("arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
+    ping_from_second_nic(&guest);
 
     let without: Value = cluster.pollux("n1", &["vm", "nic", "remove", "web", second]).json();
     assert_eq!(without["nics"], Value::from(vec![vm["nics"][0].clone()]));
@@ -149,14 +157,13 @@ fn hotplug_in_lockstep_keeps_guest_protected() {
     let _ = cluster.run("n3", "volume detach data").code(exit::OK);
     let _ = cluster.run("n3", "vm nic add web br0").code(exit::OK);
     wait_devices(&guest, "vdb eth0 eth1");
-    let ping = || guest.shell(&format!("ip link set eth1 up && arping -f -c 20 -I eth1 {CLIENT_ADDRESS}"));
-    ping();
+    ping_from_second_nic(&guest);
     assert_eq!(unprotected(), before);
 
     cluster.kill("n2");
     cluster.wait_running_on("n1");
     assert_eq!((list_devices(&guest).as_str(), guest.shell("head -c 4 /dev/vdb").as_str()), ("vdb eth0 eth1", "twin"));
-    ping();
+    ping_from_second_nic(&guest);
     monitor.finish().assert_nothing_lost(&boot);
 }
 
