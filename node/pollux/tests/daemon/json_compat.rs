@@ -8,6 +8,8 @@ use crate::harness::TestCluster;
 
 /// Prefix of the fields of a VM file, which are all optional.
 const VM_FILE_PREFIX: &str = "vm-file.";
+/// Prefixes of a VM's pending changes, which have only the fields that change.
+const CHANGE_PREFIXES: [&str; 2] = ["vm.next.", "vm.pending."];
 
 /// The recorded output of each command, and the facts about each field.
 struct RecordedJsonSchema {
@@ -74,6 +76,7 @@ impl RecordedJsonSchema {
                     Some(value) => self.find_mismatch(known, value),
                     None if self.parts[known].iter().any(|fact| fact == "may be null") => None,
                     None if known.starts_with(VM_FILE_PREFIX) => None,
+                    None if CHANGE_PREFIXES.iter().any(|prefix| known.starts_with(prefix)) => None,
                     None => Some(format!("{known} is missing")),
                 })
             }
