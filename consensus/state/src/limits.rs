@@ -59,6 +59,13 @@ pub const VOLUMES_MAX: usize = 32_768;
 pub const INITIAL_REPLICAS_MAX: usize = 3;
 /// Replicas of one volume: the initial maximum, plus one for a storage migration.
 pub const REPLICAS_MAX: usize = 4;
+/// Sessions that a VM needs between two hosts besides those of its volumes: a lockstep pair and a migration, with five
+/// each, and its console and screen.
+const SESSIONS_PER_VM: usize = 16;
+const _: () = assert!(
+    VOLUMES_MAX * REPLICAS_MAX + VMS_MAX * SESSIONS_PER_VM <= pollux_wire::limits::SESSIONS_PER_CONNECTION_MAX,
+    "whatever the cluster accepts must fit on the connection between two hosts"
+);
 /// Size of a volume, in bytes: 1 MiB to 16 TiB.
 pub const VOLUME_BYTES: core::ops::RangeInclusive<u64> = 1 << 20..=16 << 40;
 /// Sector of a disk, in bytes. The size of a volume is a multiple of it.

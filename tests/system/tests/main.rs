@@ -26,6 +26,7 @@ mod lockstep_faults;
 mod lockstep_migration;
 mod log_disk_failure;
 mod lost_node_removal;
+mod many_disks;
 mod migration_faults;
 mod migration_options;
 mod migration_source_loss;

@@ -46,6 +46,7 @@ mod secret_file;
 mod service_trait;
 pub mod simulated_socket;
 mod stream;
+mod stream_allowance;
 mod stream_dispatch;
 mod tls;
 

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use aws_lc_rs::hmac;
-use pollux_wire::limits;
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use crate::{
@@ -13,6 +12,7 @@ use crate::{
     endpoint_counters::AtomicCounters,
     identity::NodeTlsIdentity,
     service_trait::TrafficClass,
+    stream_allowance,
     tls::{TlsConfigBuildError, TlsConfigs},
 };
 
@@ -50,8 +50,6 @@ const SEND_WINDOW_BYTES: u64 = 16 << 20;
 const ACK_THRESHOLD: u32 = 8;
 /// Maximum delay of an acknowledgement: the resolution of quinn's timers.
 const ACK_DELAY: Duration = Duration::from_millis(1);
-/// Maximum number of streams that a peer may have open on one connection: its calls, its sessions, and the handshake.
-const STREAMS_MAX: usize = limits::CALLS_PER_CONNECTION_MAX + limits::SESSIONS_PER_CONNECTION_MAX + 1;
 /// Maximum number of incoming connections that are not accepted yet.
 const INCOMING_MAX: usize = 256;
 
@@ -109,7 +107,7 @@ pub(crate) fn server(
 ) -> Result<quinn::ServerConfig, TlsConfigBuildError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls.server()?));
     config
-        .transport_config(Arc::new(transport(closing, BULK_IDLE, None, STREAMS_MAX)))
+        .transport_config(Arc::new(transport(closing, BULK_IDLE, None, stream_allowance::INITIAL)))
         .max_incoming(INCOMING_MAX)
         // Nodes do not change their address during a connection.
         .migration(false);

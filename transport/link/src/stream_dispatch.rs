@@ -20,6 +20,7 @@ use crate::{
     peer_role::AllowedPeerRoles,
     service_trait::{RpcErrorReply, TrafficClass, VerifiedPeer},
     stream::{self, DEADLINE, PeerLinkStreamError, RecvStream, SendStream},
+    stream_allowance::StreamAllowance,
 };
 
 /// Timeout for a stream's header, which should arrive immediately.
@@ -50,9 +51,15 @@ pub(crate) async fn serve(
     let sessions = Semaphore::new(shared.limits.sessions_per_connection);
     let served = Arc::new(InboundConnection { shared, peer, class, calls, sessions });
     tracing::debug!(node = %peer.node, address = %peer.address, ?class, "a peer connected");
+    let mut allowance = StreamAllowance::new();
     // The transport limits the number of these tasks, since a peer has a limited number of streams.
     while let Ok((send, recv)) = connection.accept_bi().await.map(stream::wrap) {
-        let (this, stop) = (served.clone(), served.shared.stop.clone());
+        // Only a bulk connection has sessions. Each open stream's task holds one reference.
+        if class == TrafficClass::Bulk {
+            allowance.grow_for(Arc::strong_count(&served), &connection);
+        }
+        let this = served.clone();
+        let stop = served.shared.stop.clone();
         served.shared.tasks.spawn(async move { stop.run_until_cancelled(this.stream(send, recv)).await });
     }
 }

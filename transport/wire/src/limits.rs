@@ -40,8 +40,9 @@ pub const TOKEN_ADDRESSES_MAX: usize = 16;
 
 /// Maximum number of concurrent calls on one connection, at the receiver.
 pub const CALLS_PER_CONNECTION_MAX: usize = 128;
-/// Maximum number of concurrent sessions on one connection, at the receiver.
-pub const SESSIONS_PER_CONNECTION_MAX: usize = 128;
+/// Maximum number of concurrent sessions on one connection, at the receiver. Every remote replica in use has one, so
+/// this is enough for all volumes and VMs that a cluster may have, between the same two hosts.
+pub const SESSIONS_PER_CONNECTION_MAX: usize = 1 << 18;
 /// Maximum deadline of a call. A receiver stops serving a call at its caller's deadline.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
 

@@ -149,3 +149,26 @@ async fn close_during_transfer_is_noticed_immediately() {
         assert!(begun.elapsed() < Duration::from_secs(1), "noticed only after {:?}", begun.elapsed());
     }
 }
+
+/// As between two hosts that share all volumes of the largest cluster.
+#[tokio::test]
+async fn a_session_for_every_volume_leaves_room_for_calls() {
+    const VOLUMES: usize = 32_768;
+    /// As many as the disks of a few VMs that start together.
+    const AT_ONCE: usize = 512;
+    let (a, b) = pair();
+    let to = b.peer_address();
+
+    let mut sessions = Vec::new();
+    while sessions.len() < VOLUMES {
+        let opening = (0..AT_ONCE).map(|_| a.endpoint.open(&to, MIRROR, Bytes::new(), 0, TIMEOUT));
+        sessions.extend(futures::future::try_join_all(opening).await.unwrap());
+    }
+
+    a.call(&b, ECHO).await.unwrap();
+    for number in [0, VOLUMES - 1] {
+        let (send, recv) = &mut sessions[number];
+        send.write_u64(42).await.unwrap();
+        assert_eq!(recv.read_u64().await.unwrap(), 42);
+    }
+}

@@ -45,14 +45,15 @@ pub enum RemoteReplicaOpenError {
         refusal: SessionRefusal,
     },
     /// The node cannot be reached, or does not serve replicas.
-    #[error("cannot open a session with {replica} on {node}")]
+    // Volumes keep only the text of this error for their status, so it includes the cause.
+    #[error("cannot open a session with {replica} on {node}: {}", error_chain(.cause))]
     Open {
         /// The replica.
         replica: ReplicaId,
         /// The node that has it.
         node: NodeId,
         /// The cause.
-        source: PeerSessionOpenError,
+        cause: PeerSessionOpenError,
     },
     /// The connection broke before the answer.
     #[error("lost the connection to {node} while opening a session with {replica}")]
@@ -137,7 +138,7 @@ impl RemoteReplica {
         let header = cbor_record::encode(&open, EncodedSizeLimit::Small).expect("numbers fit");
         let until = Instant::now() + OPEN_TIMEOUT;
         let streams = endpoint.open(to, REPLICA, Bytes::from(header), PRIORITY, OPEN_TIMEOUT).await;
-        let (send, mut recv) = streams.map_err(|source| RemoteReplicaOpenError::Open { replica, node, source })?;
+        let (send, mut recv) = streams.map_err(|cause| RemoteReplicaOpenError::Open { replica, node, cause })?;
         let response = timeout_at(until, read_response(&mut recv))
             .await
             .map_err(|_| RemoteReplicaOpenError::Timeout { replica, node })?;
