@@ -38,6 +38,7 @@ use crate::{
     pre_vote,
     propose::ProposeError,
     rpc_messages::ConsensusNetwork,
+    state_publisher::StatePublisher,
     store::{
         RaftStoreOpenMode,
         activity::StoreActivity,
@@ -150,9 +151,10 @@ impl Consensus {
         config: ConsensusConfig,
         network: Arc<dyn ConsensusNetwork>,
     ) -> Result<Self, ConsensusStartError> {
-        let (view, watched) = watch::channel(AppliedState::default());
+        let view = Arc::new(StatePublisher::new(config.node));
+        let watched = view.subscribe();
         let peers = RaftPeers::new(network, watched.clone(), config.timing.heartbeat);
-        let (activity, view) = (Arc::new(StoreActivity::new(config.node.0)), Arc::new(view));
+        let activity = Arc::new(StoreActivity::new(config.node.0));
         let shared = RaftEngineShared { config, peers, activity, view, log_faults: Arc::default() };
         let engine = RaftEngine::start(&shared, RaftStoreOpenMode::Startup).await?;
         let leadership = engine.raft.server_metrics().borrow().clone();
@@ -315,6 +317,17 @@ impl Consensus {
     /// Clears the injected fault early.
     pub fn clear_log_fault(&self) {
         self.0.shared.log_faults.clear();
+    }
+
+    /// For tests: from now on, [`watch`](Self::watch) shows the entries of other leaders this much later.
+    pub fn delay_applying(&self, delay: Duration) {
+        self.0.shared.view.set_delay(delay);
+    }
+
+    /// For tests: starts an election although the leader is healthy. This node may lose it.
+    pub async fn campaign(&self) {
+        // A stopped core is detected elsewhere.
+        let _ = self.raft().trigger().elect().await;
     }
 
     /// Sets the health. `true` if it has changed.

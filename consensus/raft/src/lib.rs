@@ -49,6 +49,7 @@ mod rpc_server;
 mod seeded_runtime;
 #[cfg(feature = "stand-ins")]
 pub mod stand_in;
+mod state_publisher;
 mod status;
 mod store;
 #[cfg(test)]

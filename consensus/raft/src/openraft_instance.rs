@@ -1,21 +1,22 @@
 //! One openraft instance with its open store.
 //!
 //! A node has one instance at a time. It starts with the node or when the log becomes writable again, and stops with
-//! the node or when the log fails. Its decisions are in the store; the watched values ([`AppliedState`], the leader)
+//! the node or when the log fails. Its decisions are in the store; the watched values (the applied state, the leader)
 //! belong to the [`Consensus`](crate::Consensus) and outlive it.
 
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use openraft::storage::RaftLogStorage as _;
-use pollux_state::{AppliedState, id::NodeId};
-use tokio::{sync::watch, time::timeout};
+use pollux_state::id::NodeId;
+use tokio::time::timeout;
 
 use crate::{
     consensus::{ConsensusConfig, ConsensusStartError, openraft_config},
     openraft_types::{Raft, StorageError, Vote},
     peers::RaftPeers,
     seeded_runtime::with_seed,
+    state_publisher::StatePublisher,
     store::{
         self, OpenedRaftStore, RaftStoreOpenMode,
         activity::StoreActivity,
@@ -34,7 +35,7 @@ pub(crate) struct RaftEngineShared {
     pub(crate) config: ConsensusConfig,
     pub(crate) peers: RaftPeers,
     pub(crate) activity: Arc<StoreActivity>,
-    pub(crate) view: Arc<watch::Sender<AppliedState>>,
+    pub(crate) view: Arc<StatePublisher>,
     pub(crate) log_faults: Arc<LogFaultInjector>,
 }
 

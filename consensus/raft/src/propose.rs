@@ -3,12 +3,16 @@
 //! The same proposal, with the same id, is sent to the current leader until there is an answer or the time is up. An
 //! attempt without an answer may still succeed, so it is never reported as a "no" (safety rule 2). Applying an id twice
 //! changes the state once and gives the same answer, so repeating a proposal is safe ([`crate::retry_history`]).
+//!
+//! The leader's reply usually arrives before a follower has applied the entry. A proposal therefore returns only once
+//! [`Consensus::watch`] shows it, so its proposer cannot read an older state. The one exception is
+//! [`Consensus::propose_until_committed`].
 
 use std::time::Duration;
 
 use openraft::ServerState;
 use pollux_state::{
-    AppliedEntry, Proposal, Refusal,
+    AppliedEntry, ApplyOutcome, Command, Proposal, Refusal,
     id::{NodeId, OpId},
 };
 use tokio::{
@@ -33,6 +37,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one attempt. The retry may go to a new leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time for this node to apply an entry, even if committing it has used up the proposal's deadline.
+const APPLY_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Proposals that a node has in flight to the leader. The connection's other calls stay free for heartbeats and leases.
 pub(crate) const PROPOSAL_CALLS_MAX: usize = pollux_wire::limits::CALLS_PER_CONNECTION_MAX / 2;
 
@@ -58,6 +64,14 @@ pub enum ProposeError {
         /// The proposal's id.
         id: OpId,
     },
+    /// It has taken effect, but this node's state does not show it yet. Treat it like `Unknown`.
+    #[error("proposal {id} was committed as entry {index}, but this node is still catching up with the log")]
+    Behind {
+        /// The proposal's id.
+        id: OpId,
+        /// Its position in the log.
+        index: u64,
+    },
     /// No node accepted it: it will definitely not take effect.
     #[error("no leader accepted proposal {id} within {waited_ms} ms ({last}); nothing has changed, try again")]
     NoLeader {
@@ -82,7 +96,7 @@ impl ProposeError {
     /// True if it may have taken effect, or may still do so.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::Unknown { .. } | Self::Forgotten { .. })
+        matches!(self, Self::Unknown { .. } | Self::Forgotten { .. } | Self::Behind { .. })
     }
 }
 
@@ -98,12 +112,20 @@ pub(crate) enum InvalidProposal {
 }
 
 impl Consensus {
-    /// Retries indefinitely until the proposal is applied, and returns the outcome. If the future is dropped, the
-    /// outcome is unknown.
+    /// Retries indefinitely until this node has applied the proposal, and returns the outcome. If the future is
+    /// dropped, the outcome is unknown.
     ///
     /// The command must name the generation or version that it changes. If this node misses so many entries that the
     /// outcome is forgotten, it is proposed afresh, and that comparison refuses a repetition.
     pub async fn propose_until_applied(&self, proposal: Proposal) -> AppliedEntry {
+        let entry = self.propose_until_committed(proposal).await;
+        self.wait_applied(entry.index).await;
+        entry
+    }
+
+    /// Like [`Self::propose_until_applied`], but returns with the leader's reply, when this node's state may still be
+    /// older. Only for the VM state machine: its guest is paused meanwhile, and it compares indexes itself.
+    pub async fn propose_until_committed(&self, proposal: Proposal) -> AppliedEntry {
         let mut history = RetryHistory::default();
         loop {
             match self.propose_again(&mut history, proposal.clone(), None, ATTEMPT_TIMEOUT).await {
@@ -116,7 +138,10 @@ impl Consensus {
                     tracing::error!(%error, command = ?proposal.command, "a proposal was refused before it reached the log");
                     tokio::time::sleep(ATTEMPT_TIMEOUT).await;
                 }
-                Err(error @ (ProposeError::Unknown { .. } | ProposeError::NoLeader { .. })) => {
+                Err(
+                    error
+                    @ (ProposeError::Unknown { .. } | ProposeError::NoLeader { .. } | ProposeError::Behind { .. }),
+                ) => {
                     tracing::debug!(%error, "the proposal's outcome is unknown; proposing again");
                 }
             }
@@ -124,8 +149,8 @@ impl Consensus {
         }
     }
 
-    /// Proposes to the current leader, and returns the outcome. The [`Applied`] may come from an earlier attempt with
-    /// the same id.
+    /// Proposes to the current leader, waits until this node has applied the entry, and returns the outcome. That may
+    /// come from an earlier attempt with the same id.
     ///
     /// # Errors
     /// [`ProposeError`]; note the difference between `Unknown` and the others.
@@ -148,7 +173,34 @@ impl Consensus {
         lost: Option<NodeId>,
         deadline: Duration,
     ) -> Result<AppliedEntry, ProposeError> {
-        self.propose_again(&mut RetryHistory::default(), proposal, lost, deadline).await
+        let end = Instant::now() + deadline;
+        let id = proposal.id;
+        let removes_this_node = matches!(proposal.command, Command::RemoveNode { node, .. } if node == self.node());
+        // Boxed, because this future is part of nearly every API handler's.
+        let entry = Box::pin(self.propose_again(&mut RetryHistory::default(), proposal, lost, deadline)).await?;
+        // The leader may never send a removed node another message.
+        if removes_this_node {
+            return Ok(entry);
+        }
+
+        let is_applied = tokio::select! {
+            biased;
+            () = self.wait_applied(entry.index) => true,
+            () = sleep_until(end.max(Instant::now() + APPLY_TIMEOUT_MIN)) => false,
+            () = self.stopping() => false,
+        };
+        // A refusal has changed nothing that the proposer could miss.
+        if is_applied || matches!(entry.outcome, ApplyOutcome::Refused(_)) {
+            Ok(entry)
+        } else {
+            Err(ProposeError::Behind { id, index: entry.index })
+        }
+    }
+
+    /// Waits until this node has applied the log up to `index`, however long that takes.
+    pub async fn wait_applied(&self, index: u64) {
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.watch().wait_for(|view| view.applied >= index).await;
     }
 
     async fn propose_again(

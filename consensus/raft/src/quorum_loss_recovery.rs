@@ -14,12 +14,12 @@ use std::{
 
 use openraft::{CommittedLeaderId, storage::RaftStateMachine};
 use pollux_link::{DialError, PeerAddress, QuicEndpoint, RpcCallError, RpcNotSentReason, TrafficClass};
-use pollux_state::{AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, id::NodeId};
-use tokio::sync::watch;
+use pollux_state::{ApplySafetyChecks, ClusterState, LogEntryPosition, id::NodeId};
 
 use crate::{
     openraft_types::{Entry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Vote},
     rpc_messages::{PreVote, PreVoteRequest, RaftRpc},
+    state_publisher::StatePublisher,
     store::{
         self, RaftStoreOpenMode,
         database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, RaftStoreId, RaftStoreLocation, codec_failed},
@@ -70,7 +70,8 @@ impl ReplayedSurvivorLog {
 pub async fn read(path: &Path, known: RaftStoreId) -> Result<ReplayedSurvivorLog, RaftStoreError> {
     let failed = |error: &dyn Display| RaftStoreError::Io { what: "reading the log", reason: error.to_string() };
     let store = RaftStoreLocation::Dir { path: path.to_owned(), known: Some(known) };
-    let (view, watched) = watch::channel(AppliedState::default());
+    let view = StatePublisher::default();
+    let watched = view.subscribe();
     let mut opened =
         store::open(&store, RaftStoreOpenMode::Startup, ApplySafetyChecks::default(), Arc::default(), Arc::new(view))
             .await?;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use pollux_chaos::lab::{guest_definitions::MEMORY, temp_lab::TempLab};
+use pollux_failpoints::consensus_hooks::{ConsensusHooks, usual_apply_delay};
 use pollux_lab::{Lab, LabConfig, LabDaemonState, LabError, LabLinkSelector, LabNamespaceHost};
 use pollux_probe::split_brain::SplitBrainWatchedNode;
 
@@ -39,14 +40,42 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts nodes n1, n2, ... and waits until the cluster is healthy.
+    /// Starts nodes n1, n2, ... and waits until the cluster is healthy. Most tests use n1 and n2, so n3 leads, and the
+    /// others apply its entries late.
     ///
     /// # Panics
     /// If `pollux` is not built, or the cluster does not come up.
     #[track_caller]
     #[must_use]
     pub fn start(nodes: u8) -> Self {
-        Self::start_with(&Self::current_binary(), nodes)
+        let cluster = Self::start_with(&Self::current_binary(), nodes);
+        for (number, node) in (1..).zip(&cluster.nodes) {
+            cluster.hooks(node).set_apply_delay(usual_apply_delay(number)).expect("its directory is writable");
+        }
+        if nodes >= 3 {
+            cluster.elect("n3");
+        }
+        cluster
+    }
+
+    /// Makes a voter the leader, and waits until all nodes follow it.
+    ///
+    /// # Panics
+    /// On timeout.
+    #[track_caller]
+    pub fn elect(&self, node: &str) {
+        let leader = || {
+            self.hooks(node).request_campaign().expect("its directory is writable");
+            self.leader(node)
+        };
+        wait_until(&format!("{node} to be elected"), leader, |leader| leader == node);
+        // A request that is left would start an election later in the test.
+        let _ = self.hooks(node).take_campaign_request();
+        self.wait_all_alive();
+    }
+
+    fn hooks(&self, node: &str) -> ConsensusHooks {
+        ConsensusHooks::of(&self.dir(node)).expect("this package enables the hooks")
     }
 
     /// Starts a cluster with another build of Pollux.

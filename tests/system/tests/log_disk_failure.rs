@@ -13,13 +13,8 @@ const LINES_MAX: usize = 2 * CREATED_MAX + 500;
 fn leader_with_full_or_hung_disk_keeps_guests_and_rejoins() {
     let cluster = TestCluster::start(3);
     let log = cluster.small_log("n1", 64 << 20);
-    wait_for("n1 to lead", SETTLE, || match cluster.leader("n1").as_str() {
-        "n1" => Ok(()),
-        other => {
-            cluster.restart(other);
-            Err(format!("{other} led"))
-        }
-    });
+    cluster.wait_all_alive();
+    cluster.elect("n1");
     cluster.wait_healthy();
     let (guest, boot) = cluster.boot_vm("n1");
 

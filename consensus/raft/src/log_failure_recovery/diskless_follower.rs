@@ -75,13 +75,9 @@ fn apply(consensus: &Consensus, applied: u64, entries: &[Entry]) -> bool {
         }
     }
     let is_known = view.state.level <= LEVEL;
-    consensus.shared().view.send_if_modified(|published| {
-        let is_newer = is_known && view.applied > published.applied;
-        if is_newer {
-            *published = view;
-        }
-        is_newer
-    });
+    if is_known {
+        consensus.shared().view.publish(view);
+    }
     is_known
 }
 

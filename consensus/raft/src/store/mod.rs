@@ -27,9 +27,8 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use openraft::AnyError;
-use pollux_state::{AppliedState, ApplySafetyChecks};
+use pollux_state::ApplySafetyChecks;
 use pollux_wire::cbor_record;
-use tokio::sync::watch;
 
 use self::{
     activity::StoreActivity,
@@ -39,7 +38,10 @@ use self::{
     state_machine::ClusterStateMachine,
     writer::RaftStoreWriter,
 };
-use crate::encoding::{RaftCodecError, STORED};
+use crate::{
+    encoding::{RaftCodecError, STORED},
+    state_publisher::StatePublisher,
+};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
@@ -69,7 +71,7 @@ pub(crate) async fn open(
     mode: RaftStoreOpenMode,
     rules: ApplySafetyChecks,
     activity: Arc<StoreActivity>,
-    view: Arc<watch::Sender<AppliedState>>,
+    view: Arc<StatePublisher>,
 ) -> Result<OpenedRaftStore, RaftStoreError> {
     let disk = match store {
         RaftStoreLocation::Memory(_) => RaftLogDatabase::open(store),

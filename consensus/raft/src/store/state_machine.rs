@@ -6,8 +6,7 @@
 use std::{io::Cursor, sync::Arc};
 
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
-use pollux_state::{AppliedState, ApplySafetyChecks, ClusterState, feature_level::LEVEL};
-use tokio::sync::watch;
+use pollux_state::{AppliedState, ApplySafetyChecks, ClusterState, feature_level::LEVEL, id::NodeId};
 
 use super::{
     activity::StoreActivity,
@@ -20,6 +19,7 @@ use crate::{
     encoding::RaftCodecError,
     entry_data::EntryOutcomes,
     openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, position},
+    state_publisher::StatePublisher,
 };
 
 /// The state machine.
@@ -31,7 +31,7 @@ pub(crate) struct ClusterStateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     activity: Arc<StoreActivity>,
-    view: Arc<watch::Sender<AppliedState>>,
+    view: Arc<StatePublisher>,
 }
 
 impl ClusterStateMachine {
@@ -41,7 +41,7 @@ impl ClusterStateMachine {
         writer: RaftStoreWriter,
         rules: ApplySafetyChecks,
         activity: Arc<StoreActivity>,
-        view: Arc<watch::Sender<AppliedState>>,
+        view: Arc<StatePublisher>,
     ) -> Result<Self, RaftStoreError> {
         let broken = |error| codec_failed("decoding the snapshot", error);
         let membership = StoredMembership::default();
@@ -61,20 +61,11 @@ impl ClusterStateMachine {
         self.state = Arc::new(state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.publish();
+        self.view.publish(self.applied_state_now());
     }
 
-    /// Publishes the state unless a newer one was published: a node that reopens its store replays entries, and
-    /// observers must not see those as changes.
-    fn publish(&self) {
-        let applied = index(self.applied);
-        self.view.send_if_modified(|view| {
-            let newer = applied >= view.applied;
-            if newer {
-                *view = AppliedState { applied, state: Arc::clone(&self.state) };
-            }
-            newer
-        });
+    fn applied_state_now(&self) -> AppliedState {
+        AppliedState { applied: index(self.applied), state: Arc::clone(&self.state) }
     }
 }
 
@@ -123,7 +114,8 @@ impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
         }
         self.activity.record_applied(outcomes.iter().map(Vec::len).sum());
         check_level(&self.state).map_err(|why| StorageIOError::apply(self.applied.unwrap_or_default(), any(why)))?;
-        self.publish();
+        let leader = NodeId(self.applied.unwrap_or_default().leader_id.node_id);
+        self.view.publish_entry_of(leader, self.applied_state_now());
         Ok(outcomes)
     }
 

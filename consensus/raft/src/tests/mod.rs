@@ -6,6 +6,7 @@ mod failed_logs;
 mod fake_network;
 mod faults;
 mod healthy_cluster;
+mod late_followers;
 mod leases;
 mod membership;
 mod rolling_upgrades;

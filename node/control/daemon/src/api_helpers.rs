@@ -82,24 +82,20 @@ impl DaemonApiService {
         trigger: Option<String>,
     ) -> Result<(OpId, ApplyOutcome), ApiError> {
         let id = self.0.minter().next_id();
-        let (outcome, index) = submit(&self.0, Proposal { trigger, ..proposal(&self.0, id, command) }, None).await?;
-        self.wait_applied(index).await;
+        let (outcome, _) = submit(&self.0, Proposal { trigger, ..proposal(&self.0, id, command) }, None).await?;
         Ok((id, outcome))
-    }
-
-    /// Provides read-your-writes: the leader may respond before this node has applied the change.
-    pub(crate) async fn wait_applied(&self, index: u64) {
-        wait_applied(&self.0, index).await;
     }
 }
 
-/// Waits, with a timeout, until this node has applied the log up to `index`.
-pub(crate) async fn wait_applied(daemon: &DaemonContext, index: u64) {
-    let mut applied = daemon.consensus.watch();
-    let reached = applied.wait_for(|view| view.applied >= index);
-    if timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
-        tracing::warn!(index, "this node is slow to apply the cluster's log");
-    }
+/// Waits until this node has applied an entry that another node has proposed for it.
+pub(crate) async fn wait_applied(daemon: &DaemonContext, index: u64) -> Result<(), ApiError> {
+    let applied = timeout(Duration::from_millis(PROPOSE_MS_MAX), daemon.consensus.wait_applied(index)).await;
+    applied.map_err(|_| behind_error())
+}
+
+fn behind_error() -> ApiError {
+    ApiError::unknown("the change was committed, but this node is too far behind the cluster's log to continue")
+        .todo("check the state on another node before you try again; `pollux cluster status` may name the cause")
 }
 
 /// A command as a proposal of this node.
@@ -134,7 +130,7 @@ pub(crate) fn dry_run_commands<'a>(
     Ok(tried)
 }
 
-/// Proposes a command; returns its outcome and log index.
+/// Proposes a command, and waits until this node has applied it. Returns its outcome and log index.
 pub(crate) async fn propose(
     daemon: &DaemonContext,
     id: OpId,
@@ -270,6 +266,8 @@ fn resolve_ids(state: &ClusterState, error: ApiError) -> ApiError {
 fn propose_error(error: &ProposeError) -> ApiError {
     if let ProposeError::Refused { why, .. } = error {
         ApiError::new(ErrorCode::FailedPrecondition, why)
+    } else if matches!(error, ProposeError::Behind { .. }) {
+        behind_error()
     } else if error.is_unknown() {
         ApiError::unknown(format!("it is unknown whether the change was made: {error}"))
             .todo("check the state before you try again: `pollux vm show`, `pollux volume show`, `pollux op list`")

@@ -1,10 +1,10 @@
 //! Gives this node's agents access to the Raft log.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use async_trait::async_trait;
 use pollux_agent::ReplicatedLog;
-use pollux_failpoints::replayed_proposals;
+use pollux_failpoints::{consensus_hooks::ConsensusHooks, replayed_proposals};
 use pollux_raft::Consensus;
 use pollux_state::{
     AppliedEntry, AppliedState, ApplyOutcome, Proposal,
@@ -35,7 +35,7 @@ impl ReplicatedLog for ConsensusWithMetrics {
             tokio::spawn(replay_proposal(self.0.clone(), proposal.clone()));
         }
         let started = Instant::now();
-        let applied = self.0.propose_until_applied(proposal).await;
+        let applied = self.0.propose_until_committed(proposal).await;
         let refused = matches!(applied.outcome, ApplyOutcome::Refused(_));
         let outcome = if refused { ProposalOutcomeMetricLabel::Refused } else { ProposalOutcomeMetricLabel::Applied };
         metrics::record_proposal(started.elapsed(), outcome);
@@ -63,5 +63,22 @@ async fn replay_proposal(log: Consensus, mut proposal: Proposal) {
         proposal.id.0[0] = proposal.id.0[0].wrapping_add(1);
         let outcome = log.propose_until_applied(proposal.clone()).await.outcome;
         tracing::info!(?proposal.command, ?outcome, "replayed a proposal for a test");
+    }
+}
+
+/// Test hook: applies entries late, and starts elections, as a test asks. Returns at once in a release build.
+pub(crate) async fn follow_test_hooks(log: &Consensus, state_dir: &Path) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+    let Some(hooks) = ConsensusHooks::of(state_dir) else { return };
+    loop {
+        log.delay_applying(hooks.apply_delay());
+        let follows_another = log.leader().borrow().is_some_and(|leader| leader != log.node());
+        if follows_another && hooks.take_campaign_request() {
+            log.campaign().await;
+            // The request may be repeated before this node has learnt that it won.
+            tokio::time::sleep(5 * POLL_INTERVAL).await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

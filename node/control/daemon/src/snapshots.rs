@@ -21,7 +21,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, reject_on_witness, starting_error},
+    api_helpers::{DaemonApiService, reject_on_witness, starting_error, wait_applied},
     name_list_format::derived_volume_name,
     name_lookup::find_vm,
     peers::{rpc::SnapshotVolumesRpcRequest, rpc_client},
@@ -64,7 +64,7 @@ impl Snapshots for DaemonApiService {
             let error = request.vm.iter().fold(error, ApiError::vm);
             request.volume.iter().fold(error, ApiError::volume)
         })?;
-        self.wait_applied(taken.index).await;
+        wait_applied(&self.0, taken.index).await?;
         let mut view = view_of(&self.applied(), &request)?;
         if owner.is_some() {
             (view.frozen, view.pause_ms) = (Some(taken.frozen), Some(taken.pause_ms));

@@ -197,7 +197,6 @@ async fn propose_because(daemon: &dyn LeaderContext, command: Command, trigger: 
     const TIMEOUT: Duration = Duration::from_secs(5);
     let proposal = Proposal { trigger: Some(trigger), ..daemon.proposal(command) };
     let applied = daemon.consensus().propose(proposal, TIMEOUT).await?;
-    tokio::time::timeout(TIMEOUT, daemon.consensus().watch().wait_for(|view| view.applied >= applied.index)).await??;
     applied.outcome.into_result()?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use crate::{
 
 #[test]
 fn job_runs_under_a_new_leader_with_the_key_from_another_host() {
-    let mut cluster = TestCluster::new(3);
+    let mut cluster = TestCluster::led_by_n1(3);
     cluster.add_pools("fast");
     cluster.add_vault("");
     cluster.run("volume create data --size 1M --pool n2:fast").success();

@@ -1,4 +1,7 @@
 //! The test harness: a cluster whose daemons run in this process, each on its own runtime.
+//!
+//! Most tests use `n1` and `n2`, so `n3` leads, and the others apply its entries late. In a smaller cluster, `n1` is late
+//! although it leads.
 
 use std::{
     fmt::Debug,
@@ -12,6 +15,7 @@ use std::{
 };
 
 use pollux_daemon::{self as daemon, DaemonRunConfig, DaemonRunError, ScrubSettings, ShutdownSignal};
+use pollux_failpoints::consensus_hooks::{ConsensusHooks, usual_apply_delay};
 use pollux_http::client::ApiClient;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -50,6 +54,15 @@ struct TestNode {
 impl TestCluster {
     /// Starts a healthy cluster of `count` nodes.
     pub(crate) fn new(count: u8) -> Self {
+        let cluster = Self::led_by_n1(count);
+        if count >= 3 {
+            cluster.elect("n3");
+        }
+        cluster
+    }
+
+    /// The same for a test about the leader.
+    pub(crate) fn led_by_n1(count: u8) -> Self {
         let mut cluster = Self::bootstrap("n1");
         for number in 2..=count {
             cluster.admit(&format!("n{number}"), &[]);
@@ -69,6 +82,23 @@ impl TestCluster {
         cluster.on(name, &["cluster", "init", "--name", name, "--listen", &listen, "--dir", &dir]).success();
         cluster.start(name);
         cluster
+    }
+
+    /// Makes a voter the leader.
+    fn elect(&self, name: &str) {
+        self.wait_json("cluster status", |status| status["may_lose"].as_u64() > Some(0));
+        let leader = || {
+            self.hooks(name).request_campaign().unwrap();
+            self.json_on(name, "cluster status")["leader"].clone()
+        };
+        wait_until("the election", leader, |leader| leader == name);
+        // A request that is left would start an election later in the test.
+        let _ = self.hooks(name).take_campaign_request();
+        self.wait_healthy();
+    }
+
+    fn hooks(&self, name: &str) -> ConsensusHooks {
+        ConsensusHooks::of(&self.state_dir(name)).unwrap()
     }
 
     /// Waits until every node reports a healthy cluster.
@@ -112,6 +142,7 @@ impl TestCluster {
 
     /// Starts the daemon of a node, which may have run before.
     pub(crate) fn start(&mut self, name: &str) {
+        self.hooks(name).set_apply_delay(usual_apply_delay(name[1..].parse().unwrap())).unwrap();
         let port = daemon::HttpsSettings { web_ui: pollux_web::WEB_UI, listen: https_address(name), certificate: None };
         let config = DaemonRunConfig {
             metrics: Some(address_of(name)),

@@ -106,7 +106,7 @@ fn channels_are_checked_and_keep_their_secrets() {
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn failures_are_reported_once_by_a_new_leader_and_without_a_quorum() {
-    let mut cluster = TestCluster::new(3);
+    let mut cluster = TestCluster::led_by_n1(3);
     let ((webhook, messages), smtp) = (serve_webhook(), address(9));
     let server = MailServer::start(smtp, cluster.dir().join("mail"));
     cluster.run(&format!("notify add ops --mail ops@example.org --smtp {smtp}")).success();

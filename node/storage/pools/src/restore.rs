@@ -180,11 +180,8 @@ impl VolumeFiller {
         }
         let (volume, generation) = (self.volume, self.handle.generation());
         let command = BackupCommand::RecordRestored { volume, generation, units, failure };
-        let entry = self.storage.commit(command.into()).await;
-        // A later writer on this node starts from the applied state, which must not list them as missing.
-        let mut applied = self.storage.0.consensus.watch();
-        let is_applied = applied.wait_for(|view| view.applied >= entry.index).await.is_ok();
-        let is_recorded = is_applied && entry.outcome.into_result().is_ok();
+        // This also waits for the local state, from which a later writer on this node starts.
+        let is_recorded = self.storage.propose(command.into()).await.into_result().is_ok();
         if is_recorded {
             self.barrier.open_to_writes(chunks).await;
         }

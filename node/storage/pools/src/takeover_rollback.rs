@@ -35,12 +35,10 @@ impl NodeStorage {
             Err(why) => return tracing::warn!(%why, "cannot store undo journals; rolling the volumes back one by one"),
         }
         let replicas = claims.iter().map(|(claim, _)| (claim.volume, claim.generation, claim.replica)).collect();
-        let entry = self.commit(Command::RewindVolumes { replicas }).await;
-        if let Err(why) = entry.outcome.into_result() {
+        // This also waits for the local state: a replica that was opened by an older one would discard its journal.
+        if let Err(why) = self.propose(Command::RewindVolumes { replicas }).await.into_result() {
             return tracing::warn!(%why, "the cluster refused to roll the volumes back together");
         }
-        // A replica that was opened by an older state would discard its journal. The wait fails only if the daemon ends.
-        let _ = self.0.consensus.watch().wait_for(|view| view.applied >= entry.index).await;
         failpoints::at(failpoints::Failpoint::Rewind).await;
     }
 

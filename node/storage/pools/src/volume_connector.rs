@@ -116,14 +116,9 @@ impl NodeStorage {
         Ok(RemoteReplica::open(&self.0.endpoint, &PeerAddress { node, address }, &claim).await?.boxed())
     }
 
-    /// Proposes a command until the log has answered.
+    /// Proposes a command until this node has applied it.
     pub(super) async fn propose(&self, command: Command) -> ApplyOutcome {
-        self.commit(command).await.outcome
-    }
-
-    /// The same, with the position in the log.
-    pub(super) async fn commit(&self, command: Command) -> pollux_state::command::AppliedEntry {
-        self.0.consensus.propose_until_applied(self.proposal(command)).await
+        self.0.consensus.propose_until_applied(self.proposal(command)).await.outcome
     }
 
     pub(super) fn proposal(&self, command: Command) -> Proposal {

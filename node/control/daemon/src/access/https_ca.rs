@@ -8,7 +8,7 @@ use pollux_state::AccessCommand;
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
-    api_helpers::{propose, wait_applied},
+    api_helpers::propose,
     daemon_context::DaemonContext,
     nodes::ca_key_replication::ClusterCaKeyError,
     peers::{
@@ -27,9 +27,7 @@ pub(crate) async fn certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ApiEr
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
                 .todo("start a node that has it; `pollux cluster share-key` copies it to another one")
         })?;
-        let (_, index) =
-            propose(daemon, daemon.minter().next_id(), AccessCommand::OfferAuthority { certificate }.into()).await?;
-        wait_applied(daemon, index).await;
+        propose(daemon, daemon.minter().next_id(), AccessCommand::OfferAuthority { certificate }.into()).await?;
     }
     let certificate = Some(daemon.applied().access.authority.clone()).filter(|it| !it.is_empty());
     certificate.ok_or_else(|| {

@@ -21,7 +21,7 @@ use super::{
     views,
     workers::{self, repository_by_id, worker_error},
 };
-use crate::api_helpers::{DaemonApiService, proposal, wait_applied};
+use crate::api_helpers::{DaemonApiService, proposal};
 
 /// Backups that one host makes at the same time. It also runs one restore test, and one other task.
 const BACKUPS_MAX: usize = 2;
@@ -132,7 +132,6 @@ async fn report(api: &DaemonApiService, me: Owner, task: BackupTaskId, result: B
 /// Proposes until the log has decided. False if it refuses.
 async fn commit(api: &DaemonApiService, command: BackupCommand) -> bool {
     let entry = api.consensus().propose_until_applied(proposal(&api.0, api.0.minter().next_id(), command.into())).await;
-    wait_applied(&api.0, entry.index).await;
     entry.outcome.into_result().is_ok()
 }
 

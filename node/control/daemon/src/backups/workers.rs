@@ -79,7 +79,7 @@ pub(super) async fn api_permit(daemon: &DaemonContext) -> Result<SemaphorePermit
 
 /// Opens a repository from this host, once that has applied the log up to `index`.
 pub(crate) async fn check_repository(daemon: &DaemonContext, id: RepositoryId, index: u64) -> Result<(), ApiError> {
-    wait_applied(daemon, index).await;
+    wait_applied(daemon, index).await?;
     let (repository, _permit) = (repository_by_id(daemon, id)?, api_permit(daemon).await?);
     open(daemon, &repository).await.map(drop)
 }

@@ -22,10 +22,7 @@ use super::{
     fault_view,
 };
 use crate::{
-    api_helpers::{propose, wait_applied},
-    daemon_context::DaemonContext,
-    jobs::LocalInjectedFault,
-    peers::rpc::InjectFaultRpcRequest,
+    api_helpers::propose, daemon_context::DaemonContext, jobs::LocalInjectedFault, peers::rpc::InjectFaultRpcRequest,
 };
 
 /// Delay before the fault begins, so that the caller still gets the response, in milliseconds.
@@ -44,8 +41,7 @@ pub(crate) async fn inject_local(daemon: &DaemonContext, order: InjectFaultRpcRe
             .todo("wait until it is over, or end it with `pollux chaos abort`")
     })?;
     let proposed_at = clock.now();
-    let (_, index) = propose(daemon, id, ChaosCommand::BeginFault { permission, kind, ms, vm }.into()).await?;
-    wait_applied(daemon, index).await;
+    propose(daemon, id, ChaosCommand::BeginFault { permission, kind, ms, vm }.into()).await?;
     let state = daemon.applied();
     let accepted = state.chaos.fault.as_ref().filter(|fault| fault.id == id);
     let Some((left, accepted)) = remaining_ms(ms, proposed_at, clock.now()).zip(accepted) else {
@@ -77,10 +73,7 @@ pub(crate) async fn run_injector(daemon: &DaemonContext) {
         if let Some(left) = left {
             let end = ChaosCommand::EndFault { fault: left.id, failure: failure.clone() };
             match propose(daemon, daemon.minter().next_id(), end.into()).await {
-                Ok((_, index)) => {
-                    failure.clear();
-                    wait_applied(daemon, index).await;
-                }
+                Ok(_) => failure.clear(),
                 Err(error) => {
                     tracing::debug!(error = %error.message, "cannot commit the end of an injected fault yet");
                     sleep(Duration::from_millis(RETRY_MS)).await;

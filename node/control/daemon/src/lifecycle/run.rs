@@ -28,6 +28,7 @@ use pollux_state_dir::{
 };
 use pollux_vm::{VmReplicatedState, VmTimeouts};
 use pollux_wire::rpc_error_codes::RemoteError;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     net::TcpListener,
     sync::{SetOnce, watch},
@@ -39,7 +40,7 @@ use crate::{
     api_helpers::DaemonApiService,
     backups::{self, DaemonRestoreSource},
     chaos,
-    cluster_log::ConsensusWithMetrics,
+    cluster_log::{self, ConsensusWithMetrics},
     daemon_context::DaemonContext,
     error::DaemonRunError,
     jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
@@ -114,6 +115,7 @@ pub fn run(config: DaemonRunConfig) -> LocalBoxFuture<'static, Result<(), Daemon
 
 async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError> {
     abort_on_panic();
+    raise_open_file_limit();
     let shutdown = ShutdownSignal::listen()?;
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
     let ioeventfd = config.ioeventfd;
@@ -242,9 +244,11 @@ impl RunningDaemon {
         self.guests_off.run_until_cancelled(work).await;
     }
 
-    /// Runs this node's injected faults.
+    /// Runs this node's injected faults, and those of tests.
     async fn inject_faults(&self) {
-        self.api_stop.run_until_cancelled(Box::pin(chaos::run_injector(&self.daemon))).await;
+        let injected = Box::pin(chaos::run_injector(&self.daemon));
+        let hooks = cluster_log::follow_test_hooks(&self.daemon.consensus, &self.config.dir);
+        self.api_stop.run_until_cancelled(join(injected, hooks)).await;
     }
 
     /// Serves metrics to anyone, if that is wanted.
@@ -517,6 +521,14 @@ async fn open_log(
         dir::write_json(&dir.node_file(), &*node)?;
     }
     Ok(consensus)
+}
+
+/// Lifts the soft limit to the hard one. A shell's 1,024 files are used up by 150 disks.
+fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
+    }
 }
 
 /// Makes a failed assertion end the whole process, not one task: "stopping is safe" holds only for a whole daemon,

@@ -13,7 +13,7 @@ use pollux_state::{
 use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
-    api_helpers::{DaemonApiService, propose, wait_applied},
+    api_helpers::{DaemonApiService, propose},
     daemon_context::DaemonContext,
     name_lookup::find_node,
     peers::{
@@ -114,7 +114,7 @@ pub(crate) async fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(),
     // In an older cluster, the others learn of it at the next start of this daemon.
     if daemon.applied().level >= HEALING_SINCE {
         let stored = propose(daemon, daemon.minter().next_id(), Command::CaKeyStored {}).await;
-        wait_applied(daemon, stored.map_err(ClusterCaKeyError::Transfer)?.1).await;
+        stored.map_err(ClusterCaKeyError::Transfer)?;
     }
     Ok(())
 }

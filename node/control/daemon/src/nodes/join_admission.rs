@@ -15,8 +15,6 @@ use crate::daemon_context::DaemonContext;
 
 /// Time limit for the cluster's decision, in milliseconds.
 const DECIDE_MS_MAX: u64 = 8_000;
-/// Timeout for applying the decision on this node, in milliseconds.
-const CATCH_UP_MS_MAX: u64 = 2_000;
 
 /// The role for a node's certificate. It comes only from the cluster state, which took it from the token.
 pub(crate) fn role_of(node: &Node) -> PeerMembershipRole {
@@ -51,18 +49,10 @@ pub(crate) async fn admit(
     };
     let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
     let applied = applied.map_err(|error| propose_error_to_fault(&error))?;
-    let index = applied.index;
     let outcome = applied.outcome.into_result().map_err(|refusal| refusal_to_fault(&refusal))?;
     let ApplyOutcome::Joined(node) = outcome else {
         return Err(RpcErrorReply::internal(format!("unexpected outcome of a join: {outcome:?}")));
     };
-    // The leader may have answered before this node has applied the entry.
-    let mut applied = daemon.consensus.watch();
-    let known = applied.wait_for(|view| view.applied >= index);
-    if !matches!(tokio::time::timeout(Duration::from_millis(CATCH_UP_MS_MAX), known).await, Ok(Ok(_))) {
-        let reason = "the node was admitted, but this node does not know its role yet";
-        return Err(RpcErrorReply::new(rpc_error_codes::JOIN_UNDECIDED, reason));
-    }
     let state = daemon.applied();
     let role =
         state.nodes.get(&node).map(role_of).ok_or_else(|| refusal_to_fault(&Refusal::Removed(request.name.clone())))?;

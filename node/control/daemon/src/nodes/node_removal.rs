@@ -152,8 +152,7 @@ impl DaemonApiService {
     /// Commits one step of abandoning a lost node's data. The leader rejects it if the node has returned.
     async fn propose_abandon_step(&self, lost: NodeId, command: Command) -> Result<(), ApiError> {
         let step = proposal(&self.0, self.0.minter().next_id(), command);
-        let (_, index) = submit(&self.0, step, Some(lost)).await?;
-        self.wait_applied(index).await;
+        submit(&self.0, step, Some(lost)).await?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use pollux_state::{ClusterState, Command, feature_level::HEALING_SINCE};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    api_helpers::{DownNodes, propose, wait_applied},
+    api_helpers::{DownNodes, propose},
     daemon_context::DaemonContext,
 };
 
@@ -57,9 +57,9 @@ async fn report(daemon: &DaemonContext, mut samples: watch::Receiver<BTreeSet<St
     while samples.changed().await.is_ok() {
         let lost = samples.borrow_and_update().clone();
         if daemon.applied().level >= HEALING_SINCE && lost != reported(daemon) {
-            match propose(daemon, daemon.minter().next_id(), Command::ReportUplinks { lost }).await {
-                Ok((_, index)) => wait_applied(daemon, index).await,
-                Err(error) => tracing::debug!(%error, "cannot report the state of the uplinks"),
+            let reported = propose(daemon, daemon.minter().next_id(), Command::ReportUplinks { lost }).await;
+            if let Err(error) = reported {
+                tracing::debug!(%error, "cannot report the state of the uplinks");
             }
         }
     }

@@ -176,6 +176,27 @@ rpcs! {
     CheckFault as "CanBreak"(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
 }
 
+impl RpcRequest {
+    /// True if it names objects or decisions that its sender may have seen before the receiver has applied them.
+    pub(crate) fn needs_current_state(&self) -> bool {
+        matches!(
+            self,
+            Self::AddPool(..)
+                | Self::CheckFault(..)
+                | Self::Eject(..)
+                | Self::FailOver(..)
+                | Self::ForecastLockstep(..)
+                | Self::Inject(..)
+                | Self::Plug(..)
+                | Self::Sample(..)
+                | Self::SendCaKey(..)
+                | Self::Snapshot(..)
+                | Self::Verify(..)
+                | Self::VerifySecondary(..)
+        )
+    }
+}
+
 /// A hotplug operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HotplugAction {

@@ -76,8 +76,22 @@ pub(crate) async fn handle_peer_rpc(
     {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may access the data in backups"));
     }
+    if rpc.needs_current_state() {
+        catch_up(daemon, &rpc).await;
+    }
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
+}
+
+/// Waits until this node knows all that the sender of `rpc` knew. Without a quorum the RPC is handled anyway: the log
+/// refuses any change that rests on an outdated state.
+async fn catch_up(daemon: &DaemonContext, rpc: &RpcRequest) {
+    let (timeout_ms, _) = rpc.policy();
+    // Half of the RPC's time is left for the work itself.
+    let deadline = Duration::from_millis(READ_TIMEOUT_MS.min(timeout_ms / 2));
+    if let Err(error) = daemon.consensus.linearizable(deadline).await {
+        tracing::debug!(%error, "handling a peer's request with the local state");
+    }
 }
 
 /// Handles an RPC without checking the caller.

@@ -38,7 +38,7 @@ use pollux_state::{
 
 use self::transfers::TransferRequest;
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, down_nodes},
+    api_helpers::{DaemonApiService, DownNodes, down_nodes, wait_applied},
     deletion::Deletion,
     name_lookup::{find_node, find_vm, not_found},
     peers::{
@@ -83,7 +83,7 @@ impl Storage for DaemonApiService {
         let place = format!("{}:{}", state.node_name(node), request.name);
         let added = rpc_client::add_pool(&self.0, node, request.name, request.path).await;
         let (id, index) = added.map_err(|error| error.pool(&place))?;
-        self.wait_applied(index).await;
+        wait_applied(&self.0, index).await.map_err(|error| error.pool(&place))?;
         self.pool_view(id).await.ok_or_else(|| {
             let todo = "`pollux pool list` will show it in a moment";
             ApiError::unknown(format!("{id} was added, but is not known on this node yet")).pool(place).todo(todo)

@@ -97,11 +97,7 @@ pub(crate) async fn add_local_pool(
         None => Command::AddPool { name: name.clone(), path },
     };
     match propose(daemon, op, command).await {
-        Ok((ApplyOutcome::PoolAdded(pool), index)) => {
-            // The caller asks this node for the pool's size next.
-            crate::api_helpers::wait_applied(daemon, index).await;
-            Ok((pool, index))
-        }
+        Ok((ApplyOutcome::PoolAdded(pool), index)) => Ok((pool, index)),
         other => {
             // If the pool was added after all, it is remounted once that is applied.
             tokio::task::spawn_blocking(move || volumes.unclaim(&name));

@@ -39,7 +39,7 @@ impl DaemonApiService {
         let about_vm = |error: ApiError| error.vm(&vm.spec.name);
         if let Some(owner) = vm.phase.owner() {
             let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action).await.map_err(about_vm)?;
-            self.wait_applied(index).await;
+            wait_applied(&self.0, index).await.map_err(about_vm)?;
         } else {
             commit_device(&self.0, vm.id, device, action == HotplugAction::Add).await.map_err(about_vm)?;
         }
@@ -262,7 +262,6 @@ async fn commit_device(
 
 async fn commit(daemon: &DaemonContext, command: Command) -> Result<u64, ApiError> {
     let (_, index) = propose(daemon, daemon.minter().next_id(), command).await?;
-    wait_applied(daemon, index).await;
     Ok(index)
 }
 

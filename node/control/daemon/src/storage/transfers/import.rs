@@ -146,8 +146,7 @@ impl DaemonApiService {
         {
             journal.add(name, proposal.at).await?;
         }
-        let (outcome, index) = submit(&self.0, proposal, None).await?;
-        self.wait_applied(index).await;
+        let (outcome, _) = submit(&self.0, proposal, None).await?;
         let ApplyOutcome::VolumeCreated(volume) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
         };
