@@ -11,7 +11,7 @@ use clap::Args;
 use crate::{
     cluster_status::inventory::ClusterInventory,
     judge::record::OutageLimits,
-    lab::{guest_definitions::guests, lab_setup::TestbedConfig, site::SITE_NODES},
+    lab::{guest_definitions::guests, lab_setup::TestbedConfig, pool_directories, site::SITE_NODES},
     lab_run::{LabChaosRunPlan, nodes_and_vms},
     live_run,
     output::evidence::unused_dir,
@@ -123,7 +123,9 @@ impl ChaosRunOptions {
         let file =
             self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile { within, ..ScenarioFile::default() }), read)?;
         let mut commands = file.faults.iter().filter_map(|entry| entry.command.as_deref());
-        let snapshots = commands.any(|command| kind_of(command) == Ok(ChaosOperatorJobKind::Snapshot));
+        let needs_snapshots = commands.any(|command| kind_of(command) == Ok(ChaosOperatorJobKind::Snapshot));
+        // A random run checks all that this machine allows; a scenario gets what it asks for.
+        let snapshots = needs_snapshots || (self.scenario.is_none() && pool_directories::can_mount_xfs());
         let self_healing = self.self_healing || file.faults.iter().any(|entry| entry.site.is_some());
         let config = TestbedConfig {
             program,

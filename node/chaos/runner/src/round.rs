@@ -1,4 +1,5 @@
-//! One round: start the operator's jobs, inject the fault, wait for recovery, and record it all.
+//! One round: start the operator's jobs, inject the fault, wait for recovery, try commands in the healthy cluster, and
+//! record it all.
 
 use std::{thread, time::Duration};
 
@@ -18,7 +19,10 @@ use crate::{
     lab::lab_setup::RunningLabTestbed,
     observe::guest_monitor::GuestObservations,
     output::formatting::whole_ms,
-    scenario::{generator::PlannedFaultRound, operator_job::ChaosOperatorJobKind},
+    scenario::{
+        generator::PlannedFaultRound,
+        operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
+    },
     scoped_threads::{join, parallel_map},
 };
 
@@ -48,19 +52,20 @@ pub fn play(
     before: &ClusterInventory,
     began_ms: u64,
 ) -> FaultRoundResult {
-    let (injection, result) = run_jobs_and_fault(testbed, round, before);
+    let (injection, mut result) = run_jobs_and_fault(testbed, round, before);
     let mut recorded = initial_record(round, before, &injection);
-    recorded.broken.extend(result.iter().flat_map(|result| result.violations.iter().cloned()));
     if let FaultOutcome::Stuck(reason) = &injection.outcome
         && !testbed.interrupt.is_set()
     {
         recorded.broken.push(format!("after `{}`: {reason}", round.text));
     }
-    for (guest, size) in result.iter().filter_map(|result| Some((result.job.guest, result.grown_to?))) {
-        testbed.sizes[guest] = size;
+    if let Some((job, command)) = &round.command {
+        let actions = result.iter().flat_map(|result| &result.actions);
+        let failed = actions.filter(|action| action.kind == job.kind && action.outcome != CliRunOutcome::Done);
+        recorded.open.extend(failed.map(|action| format!("`pollux {command}` ended as {}", action.outcome.name())));
     }
 
-    let after = match recovery_wait::recover(testbed, &round.fault) {
+    let mut after = match recovery_wait::recover(testbed, &round.fault) {
         Ok(Some((inventory, took))) => {
             recorded.again = PostFaultRecoveryResult::After(whole_ms(took));
             Some(inventory)
@@ -71,6 +76,19 @@ pub fn play(
             None
         }
     };
+    for job in testbed.healthy_jobs.after_round(round.number, testbed.guests) {
+        let Some(inventory) = after.take() else { break };
+        let (job_result, inventory) = run_in_healthy_cluster(testbed, job, &inventory, &mut recorded);
+        result.push(job_result);
+        after = inventory;
+    }
+    for job_result in &result {
+        recorded.broken.extend(job_result.violations.iter().cloned());
+        if let Some(size) = job_result.grown_to {
+            testbed.sizes[job_result.job.guest] = size;
+        }
+    }
+
     // In an unhealthy cluster, guests and volumes may not respond, and its state is best preserved early.
     if let Some(inventory) = &after {
         recorded.broken.extend(check_guests(testbed));
@@ -78,10 +96,6 @@ pub fn play(
     }
 
     let actions: Vec<OperatorAction> = result.iter().flat_map(|result| result.actions.iter().copied()).collect();
-    if let Some((job, command)) = &round.command {
-        let failed = actions.iter().filter(|action| action.kind == job.kind && action.outcome != CliRunOutcome::Done);
-        recorded.open.extend(failed.map(|action| format!("`pollux {command}` ended as {}", action.outcome.name())));
-    }
     // The guests have answered since, so their new owners have recorded the outages.
     let failovers = after.as_ref().map(|_| testbed.nodes.failovers()).unwrap_or_default();
     for (guest, pre_fault) in injection.pre_fault.into_iter().enumerate() {
@@ -144,6 +158,30 @@ fn run_jobs_and_fault(
     })
 }
 
+/// Runs a job that must succeed, and waits until the cluster is healthy again. Returns its state then, unless the run is
+/// interrupted or the cluster does not recover.
+fn run_in_healthy_cluster(
+    testbed: &RunningLabTestbed,
+    job: ChaosScenarioOperatorJob,
+    before: &ClusterInventory,
+    recorded: &mut FaultRoundRecord,
+) -> (ChaosOperatorJobResult, Option<ClusterInventory>) {
+    let result = operator_jobs::run_job(testbed, job, job.commands(before));
+    if !testbed.interrupt.is_set() {
+        recorded.broken.extend(result.failures.iter().map(|failure| failed_while_healthy(failure)));
+    }
+
+    let after = recovery_wait::wait_healthy(testbed).unwrap_or_else(|reason| {
+        recorded.broken.push(format!("after the job `{}` in a healthy cluster: {reason}", job.kind.name()));
+        None
+    });
+    (result, after)
+}
+
+fn failed_while_healthy(command: &str) -> String {
+    format!("a command failed in a healthy cluster: {command}")
+}
+
 /// Has each guest verify its disk and memory.
 fn check_guests(testbed: &RunningLabTestbed) -> Vec<String> {
     let guests = testbed.guests.iter().zip(&testbed.monitors).zip(testbed.sizes);
@@ -160,32 +198,31 @@ fn verify_volumes(testbed: &RunningLabTestbed, inventory: &ClusterInventory, rec
     let is_ours =
         |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
     let volumes: Vec<&str> = inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours).collect();
-    let compared = |volume| (volume, verify(testbed, volume));
-    for (volume, verified) in
-        volumes.chunks(VERIFY_CONCURRENCY).flat_map(|some| parallel_map(some.iter().copied(), compared))
-    {
+    let compared = |volume| verify(testbed, volume);
+    for verified in volumes.chunks(VERIFY_CONCURRENCY).flat_map(|some| parallel_map(some.iter().copied(), compared)) {
         match verified {
             Ok(None) => {}
-            Ok(Some(outcome)) => {
-                recorded.open.push(format!("the replicas of volume {volume} were not compared: {}", outcome.name()));
-            }
+            Ok(Some(failure)) => recorded.broken.push(failed_while_healthy(&failure)),
             Err(reason) => recorded.broken.push(reason.to_string()),
         }
     }
 }
 
-/// Compares the replicas of a volume. Returns the last outcome if no attempt succeeded.
+/// Compares the replicas of a volume. Returns the last failure if no attempt succeeded.
 ///
 /// # Errors
 /// They differ, or the command violated the CLI contract.
-fn verify(testbed: &RunningLabTestbed, volume: &str) -> Result<Option<CliRunOutcome>, ChaosOperatorCliError> {
+fn verify(testbed: &RunningLabTestbed, volume: &str) -> Result<Option<String>, ChaosOperatorCliError> {
     let mut tries = 1..VERIFY_ATTEMPTS;
     while !testbed.interrupt.is_set() {
-        match operator_jobs::run_command(testbed, 0, &to_args(&["volume", "verify", volume]))? {
-            (CliRunOutcome::Done, _) => break,
-            (outcome, _) if tries.next().is_none() => return Ok(Some(outcome)),
-            _ => testbed.interrupt.sleep(VERIFY_RETRY_DELAY),
+        let result = operator_jobs::run_command(testbed, 0, &to_args(&["volume", "verify", volume]))?;
+        if result.outcome == CliRunOutcome::Done || testbed.interrupt.is_set() {
+            break;
         }
+        if tries.next().is_none() {
+            return Ok(Some(result.description));
+        }
+        testbed.interrupt.sleep(VERIFY_RETRY_DELAY);
     }
     Ok(None)
 }

@@ -26,8 +26,21 @@ pub struct ChaosOperatorJobResult {
     pub actions: Vec<OperatorAction>,
     /// Crashes, hangs and invalid responses.
     pub violations: Vec<String>,
+    /// The commands that did not succeed, each with its error.
+    pub failures: Vec<String>,
     /// The reported new size of the guest's volume.
     pub grown_to: Option<u64>,
+}
+
+/// A command that has kept the CLI's contract.
+#[derive(Clone, Debug)]
+pub struct OperatorCommandResult {
+    /// Its outcome.
+    pub outcome: CliRunOutcome,
+    /// Its JSON output, if it succeeded.
+    pub response: serde_json::Value,
+    /// The command line, its outcome and any error, as in the journal.
+    pub description: String,
 }
 
 /// Runs the commands of one job on one of the nodes.
@@ -38,7 +51,13 @@ pub fn run_job(
     commands: Vec<Vec<String>>,
 ) -> ChaosOperatorJobResult {
     let RunningLabTestbed { nodes, journal, interrupt, .. } = testbed;
-    let mut result = ChaosOperatorJobResult { job, actions: Vec::new(), violations: Vec::new(), grown_to: None };
+    let mut result = ChaosOperatorJobResult {
+        job,
+        actions: Vec::new(),
+        violations: Vec::new(),
+        failures: Vec::new(),
+        grown_to: None,
+    };
     let ChaosScenarioOperatorJob { kind, guest, .. } = job;
     interrupt.sleep(job.after);
     for args in commands {
@@ -47,7 +66,10 @@ pub fn run_job(
         }
         let from = journal.now();
         match run_command(testbed, job.via(nodes.hosts().len()), &args) {
-            Ok((outcome, response)) => {
+            Ok(OperatorCommandResult { outcome, response, description }) => {
+                if outcome != CliRunOutcome::Done {
+                    result.failures.push(description);
+                }
                 result.actions.push(OperatorAction { kind, guest, from, until: journal.now(), outcome });
                 if kind == ChaosOperatorJobKind::Grow && outcome == CliRunOutcome::Done {
                     result.grown_to = response["size_bytes"].as_u64();
@@ -59,7 +81,7 @@ pub fn run_job(
     result
 }
 
-/// Runs one command on a node and journals it. A success includes its JSON response.
+/// Runs one command on a node and journals it.
 ///
 /// # Errors
 /// The command crashed, hung or gave an invalid response.
@@ -67,15 +89,17 @@ pub fn run_command(
     RunningLabTestbed { nodes, journal, .. }: &RunningLabTestbed,
     via: usize,
     args: &[String],
-) -> Result<(CliRunOutcome, serde_json::Value), ChaosOperatorCliError> {
+) -> Result<OperatorCommandResult, ChaosOperatorCliError> {
     let line = format!("{}# pollux {}", nodes.hosts()[via].name(), args.join(" "));
     journal.note(&line);
     let output = nodes.run(via, args).map_err(|error| ChaosOperatorCliError::Spawn(line.clone(), error))?;
     match cli_outcome::classify(args, &output) {
         Ok((outcome, reason)) => {
             let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
-            journal.note(&format!("{line} -> {}{reason}", outcome.name()));
-            Ok((outcome, serde_json::from_str(&output.stdout).unwrap_or_default()))
+            let description = format!("{line} -> {}{reason}", outcome.name());
+            journal.note(&description);
+            let response = serde_json::from_str(&output.stdout).unwrap_or_default();
+            Ok(OperatorCommandResult { outcome, response, description })
         }
         Err(reason) => {
             journal.note(&format!("{line} -> BROKEN: {reason}"));

@@ -31,6 +31,7 @@ use crate::{
         vnc_viewer::ReconnectingVncViewer,
     },
     output::journal::ChaosRunTextLog,
+    scenario::healthy_jobs::HealthyJobs,
 };
 
 /// Initial size of each guest's volume, and of the hotplugged one.
@@ -90,6 +91,8 @@ pub struct RunningLabTestbed {
     pub sizes: [u64; GUESTS.len()],
     /// An operator works on it.
     pub is_busy: bool,
+    /// The jobs that must succeed between two faults.
+    pub(crate) healthy_jobs: HealthyJobs,
     pub(crate) journal: ChaosRunTextLog,
     /// Ends every wait in this lab.
     pub(crate) interrupt: ChaosRunCancellationFlag,
@@ -114,8 +117,22 @@ impl RunningLabTestbed {
             LabelLinearizabilityProbe::start(nodes.hosts(), started).context("cannot start the label clients")?;
         let (monitors, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], config.busy);
         let (viewers, journal, interrupt) = (Vec::new(), ChaosRunTextLog::new(started), interrupt.clone());
-        let mut testbed =
-            Self { guests, monitors, viewers, fdb, users, nodes, sizes, is_busy, journal, interrupt, lab, disks };
+        let healthy_jobs = HealthyJobs { snapshots: config.snapshots, others: config.busy };
+        let mut testbed = Self {
+            guests,
+            monitors,
+            viewers,
+            fdb,
+            users,
+            nodes,
+            sizes,
+            is_busy,
+            healthy_jobs,
+            journal,
+            interrupt,
+            lab,
+            disks,
+        };
         testbed.wait_formed()?;
         (0..testbed.nodes.hosts().len()).try_for_each(|via| testbed.add_pools(via))?;
         if config.self_healing {

@@ -24,6 +24,17 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 const SWEEP: &str = r#"for at in "$0"/mounted/*; do ! mountpoint --quiet "$at" || umount --lazy "$at"; done
 rm -rf --one-file-system "$0""#;
 
+/// True if this machine can give each pool a file system of its own. A container may lack loop devices.
+#[must_use]
+pub fn can_mount_xfs() -> bool {
+    let loop_devices = fs::File::options().write(true).open("/dev/loop-control");
+    let has_driver = || {
+        let is_loaded = fs::read_to_string("/proc/filesystems").is_ok_and(|types| types.contains("\txfs\n"));
+        is_loaded || run_checked(Command::new("modprobe").args(["--dry-run", "--quiet", "xfs"])).is_ok()
+    };
+    loop_devices.is_ok() && run_checked(Command::new("mkfs.xfs").arg("-V")).is_ok() && has_driver()
+}
+
 /// The directories of all pools, removed on drop.
 #[derive(Debug)]
 pub struct LabPoolDirectories {

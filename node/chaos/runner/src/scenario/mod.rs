@@ -2,6 +2,7 @@
 
 pub mod fault;
 pub mod generator;
+pub mod healthy_jobs;
 pub mod operator_job;
 pub mod scenario_file;
 pub mod schedule;
