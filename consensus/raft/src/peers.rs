@@ -16,6 +16,7 @@ use pollux_wire::limits::ENTRIES_PER_APPEND_MAX;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
+    last_replies::LastReplies,
     learner_pacing::LearnerPacing,
     lost_entry_detection::{AppendEntriesRange, FollowerAcks, FollowerLastAckedEntry},
     openraft_types::{RaftMember, TypeConfig},
@@ -36,6 +37,7 @@ pub(crate) struct RaftPeers {
     removal_notice: Arc<watch::Sender<Option<String>>>,
     acks: Arc<FollowerAcks>,
     pacing: Arc<LearnerPacing>,
+    replies: Arc<LastReplies>,
     /// The term in which this leader sends nothing, and until when.
     muted: Arc<watch::Sender<Option<(u64, Instant)>>>,
 }
@@ -53,12 +55,17 @@ impl RaftPeers {
             removal_notice: Arc::default(),
             acks: Arc::default(),
             pacing: Arc::default(),
+            replies: Arc::default(),
             muted: Arc::default(),
         }
     }
 
     pub(crate) fn pacing(&self) -> &LearnerPacing {
         &self.pacing
+    }
+
+    pub(crate) fn replies(&self) -> &LastReplies {
+        &self.replies
     }
 
     /// No entry and no heartbeat of `term` is sent until then.
@@ -96,10 +103,14 @@ impl RaftPeers {
         deadline: Duration,
     ) -> impl Future<Output = Result<E::Reply, RaftRpcError>> + Send {
         let removal_notice = Arc::clone(&self.removal_notice);
+        let replies = Arc::clone(&self.replies);
         async move {
             let address =
                 address.ok_or_else(|| RaftRpcError::NotSent(format!("the address of {node} is not known")))?;
             let response = call_rpc::<E>(&*self.network, node, address, request, deadline).await;
+            if response.is_ok() {
+                replies.record(node);
+            }
             if let Err(RaftRpcError::NotAdmitted(why)) = &response {
                 removal_notice.send_if_modified(|known| known.is_none() && known.replace(why.clone()).is_none());
             }

@@ -348,6 +348,8 @@ impl Consensus {
         if !leader_tracking::has_quorum_contact(self) {
             return Err(LeaderProposalVeto::Retry("it cannot reach a majority".to_owned()));
         }
+        self.check_proposer_is_reachable(proposal, wait).await?;
+
         let (mut lock, mut leader_term, mut block) = (None, 0, None);
         if proposal.command.removes_node() {
             let locked = timeout(wait, self.removal_lock().clone().lock_owned()).await;

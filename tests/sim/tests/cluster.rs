@@ -149,6 +149,21 @@ fn ending_a_pair_needs_one_exchange_with_a_slow_leader() {
     assert_eq!((outcome.faults.total(), outcome.takeovers, outcome.restarts), (1, 0, 0), "{outcome:?}");
 }
 
+/// Whichever roles the leader has, and whichever node no longer hears it.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_one_way_cut_stalls_a_lockstep_guest_only_briefly() {
+    let links = ["n1>n2", "n2>n1", "n1>n3", "n3>n1", "n2>n3", "n3>n2"];
+    let cut = |link: &str| format!("{{ do = 'cut', on = '{link}', for = '8s' }}");
+    // The pair's members swap roles in a failover, so each link is also cut after one.
+    for first in ["", "{ do = 'kill-vm', on = 'owner:c-lockstep' }, "] {
+        for link in links {
+            let outcome = run_scenario(&format!("within = {{ lockstep = '2s' }}\nfault = [{first}{}]", cut(link)));
+            assert!(outcome.faults.total() >= 1, "{link}: {outcome:?}");
+        }
+    }
+}
+
 #[test]
 fn unsupported_scenarios_are_refused_with_reason() {
     let refused = |fault: &str| scenario(&format!("[[fault]]\n{fault}")).expect_err("it cannot be simulated");

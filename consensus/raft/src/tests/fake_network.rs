@@ -59,6 +59,11 @@ impl FakeRaftNetwork {
         self.0.lock().cut.extend([(one, other), (other, one)]);
     }
 
+    /// Cuts one link in one direction. Requests still arrive over the other, but their replies are lost.
+    pub(super) fn cut_one_way(&self, from: NodeId, to: NodeId) {
+        self.0.lock().cut.insert((from, to));
+    }
+
     /// Delays the requests and replies that `node` sends.
     pub(super) fn slow_down(&self, node: NodeId, by: Duration) {
         self.0.lock().slow = Some((node, by));
@@ -132,7 +137,7 @@ impl ConsensusNetwork for FakeRaftEndpoint {
             peer.set_calling_leader(self.from, super::address(self.from.0));
         }
         let reply = timeout(deadline, peer.handle_rpc(self.from, method, &body)).await;
-        if self.network.should_drop_reply(method) || self.network.is_cut(self.from, node) {
+        if self.network.should_drop_reply(method) || self.network.is_cut(node, self.from) {
             sleep(deadline).await;
             return Err(RaftRpcError::Unknown("the answer got lost".to_owned()));
         }

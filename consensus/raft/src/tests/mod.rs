@@ -9,6 +9,7 @@ mod healthy_cluster;
 mod late_followers;
 mod leases;
 mod membership;
+mod one_way_cuts;
 mod rolling_upgrades;
 mod snapshots;
 
