@@ -3,6 +3,8 @@
 //! For each release, `tests/releases` has the state directories of three nodes and the last output of its `pollux`.
 //! `tests/releases/make` creates them.
 
+mod level_7;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -46,6 +48,8 @@ struct OldReleaseExpectedState {
     keys: BTreeMap<String, String>,
     /// The value in the TPM of VM `web`.
     in_tpm: Option<u32>,
+    #[serde(flatten)]
+    level_7: Option<level_7::Level7Objects>,
 }
 
 #[test]
@@ -61,12 +65,32 @@ fn a_cluster_of_0_2_0_opens_with_everything_it_had() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_of_0_3_0_opens_with_everything_it_had() {
     check_release("0.3.0");
 }
 
-fn check_release(release: &str) {
-    let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases").join(release);
+#[test]
+fn a_cluster_of_0_4_0_opens_with_everything_it_had() {
+    check_release("0.4.0");
+}
+
+#[test]
+#[ignore = "downloads OpenTofu: deploy/test --all"]
+fn a_terraform_state_of_0_4_0_plans_no_change() {
+    let (cluster, _mounted) = unpack(&release_dir("0.4.0"));
+    cluster.start_all();
+    cluster.wait_all_alive();
+
+    level_7::check_terraform_state(&cluster);
+}
+
+fn release_dir(version: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases").join(version)
+}
+
+fn check_release(version: &str) {
+    let release = release_dir(version);
     let (cluster, _mounted) = unpack(&release);
     let text = fs::read_to_string(release.join("found.json")).expect("it is beside");
     let found: OldReleaseExpectedState = serde_json::from_str(&text).expect("what the tool writes");
@@ -79,33 +103,30 @@ fn check_release(release: &str) {
         cluster.kill(node);
     }
     cluster.start_all();
+    cluster.wait_all_alive();
+    if let Some(objects) = &found.level_7 {
+        objects.check_listings(&cluster);
+        // Their servers do not exist, which is a problem in `cluster status`.
+        objects.remove_channels(&cluster);
+    }
     cluster.wait_healthy();
     wait_until("the cluster level to be set", || cluster.status("n1"), |status| status.level > 0);
 
-    let same = |noun: &str, then: &[Value], fields: &str| {
-        let now: Vec<Value> = cluster.pollux("n2", &[noun, "list"]).json();
-        if then.is_empty() {
-            return;
-        }
-        let is_recorded = |field: &&str| then.iter().any(|object| object.get(field).is_some());
-        let known: Vec<&str> = fields.split(' ').filter(is_recorded).collect();
-        let (now, then) = (select_fields(&now, &known), select_fields(then, &known));
-        let as_then = |name: &String, now| {
-            without_new_fields(&Value::Object(now), &then.get(name).cloned().unwrap_or_default().into())
-        };
-        let now: BTreeMap<_, _> = now.into_iter().map(|(name, now)| (name.clone(), as_then(&name, now))).collect();
-        let then: BTreeMap<_, _> = then.into_iter().map(|(name, then)| (name, Value::from(then))).collect();
-        assert_eq!(now, then, "`{noun} list` has changed");
-    };
+    let same =
+        |noun: &str, then: &[Value], fields: &str| assert_same_list(&cluster, &format!("{noun} list"), then, fields);
     same("pool", &found.pools, "place path state since");
-    same("volume", &found.volumes, "name size_bytes vm firmware created incomplete");
+    same(
+        "volume",
+        &found.volumes,
+        "name size_bytes vm firmware created incomplete serial tags managed_by wanted_replicas",
+    );
     let spec = "id name desired home memory_mib vcpus nics disks firmware kernel initrd append machine cpu autostart \
                 created hotplug next placement protection uuid tpm secure_boot screen discs";
     same("vm", &found.vms, spec);
     same("op", &found.operations, "id kind vm from to result report");
     same("snapshot", &found.snapshots, "name vm volumes taken usable");
-    same("node", &found.nodes, "id name address role labels ca_key");
-    same("user", &found.users, "name role key_since");
+    same("node", &found.nodes, "id name address role labels ca_key rack");
+    same("user", &found.users, "name role key_since tags networks single_sign_on");
     for (user, key) in &found.keys {
         check_sign_in(&cluster, user, key);
     }
@@ -126,10 +147,7 @@ fn check_release(release: &str) {
     let _: Vm = cluster.run("n3", "vm stop web").json();
 
     for (volume, sum) in &found.sums {
-        let to = Path::new(STATE_ROOT).join(format!("{volume}.raw"));
-        let _: Value = cluster.pollux("n2", &["volume", "export", volume, "--to", &to.to_string_lossy()]).json();
-        assert_eq!(&sha256(&to), sum, "{volume} holds something else");
-        fs::remove_file(&to).expect("it was written");
+        assert_eq!(&checksum(&cluster, volume), sum, "{volume} holds something else");
     }
 
     for (vm, line) in [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM")] {
@@ -138,6 +156,40 @@ fn check_release(release: &str) {
             cluster.wait_console_output("n1", vm, line);
         }
     }
+
+    if found.level_7.is_some() {
+        level_7::check_backups(&cluster, &found.sums["archive"]);
+        level_7::check_images_and_recycle_bin(&cluster);
+    }
+}
+
+/// Asserts that a command lists the same objects as `then`, with the same values in those `fields` that they had.
+#[track_caller]
+fn assert_same_list(cluster: &TestCluster, command: &str, then: &[Value], fields: &str) {
+    let now: Vec<Value> = cluster.run("n2", command).json();
+    if then.is_empty() {
+        return;
+    }
+
+    let is_recorded = |field: &&str| then.iter().any(|object| object.get(field).is_some());
+    let known: Vec<&str> = fields.split(' ').filter(is_recorded).collect();
+    let now = select_fields(&now, &known);
+    let then = select_fields(then, &known);
+
+    assert!(now.keys().eq(then.keys()), "`{command}` lists {:?} in place of {:?}", now.keys(), then.keys());
+    for (now, (name, then)) in now.into_values().zip(then) {
+        let then = Value::from(then);
+        assert_eq!(without_new_fields(&now.into(), &then), then, "{name} has changed in `{command}`");
+    }
+}
+
+/// The SHA-256 of a volume's content.
+fn checksum(cluster: &TestCluster, volume: &str) -> String {
+    let to = Path::new(STATE_ROOT).join(format!("{volume}.raw"));
+    let _: Value = cluster.pollux("n2", &["volume", "export", volume, "--to", &to.to_string_lossy()]).json();
+    let sum = sha256(&to);
+    fs::remove_file(&to).expect("it was written");
+    sum
 }
 
 /// A key of the release opens the HTTPS port of each node, and still trusts its certificate.
