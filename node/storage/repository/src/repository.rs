@@ -55,7 +55,8 @@ impl Repository {
         if rustic.config_id()?.is_some() {
             return Err(RepositoryError::AlreadyExists);
         }
-        for kind in [FileType::Snapshot, FileType::Index, FileType::Pack] {
+        // Pruning and repairs would take any file with such a name for one of ours.
+        for kind in [FileType::Snapshot, FileType::Index, FileType::Pack, FileType::Key] {
             if !list_files(&*store, kind)?.is_empty() {
                 return Err(RepositoryError::ConfigMissing);
             }

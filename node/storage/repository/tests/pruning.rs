@@ -1,6 +1,9 @@
 //! Pruning, and its races with backups and restores.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
 
 use pollux_repository::{CHUNK_BYTES, DELETION_DELAY, RepositoryError};
 
@@ -78,4 +81,25 @@ fn next_prune_brings_back_packs_that_a_late_one_removed() {
 
     vault.repository.prune(Duration::ZERO).unwrap();
     assert_restores(&vault.repository, &backup, &disk);
+}
+
+#[test]
+fn prune_deletes_abandoned_files_of_pollux_and_no_others() {
+    let share = tempfile::tempdir().unwrap();
+    let root = share.path().join("vault");
+    let abandoned = "tmp/.pollux-Ab12Cd";
+    let foreign = ["tmp/server.img", "tmp/.tmpAb12Cd", "data/report.pdf", "index/a", "keys/id_rsa", "locks/a", "notes"];
+    for name in foreign.into_iter().chain([abandoned]) {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::File::create(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    let vault = Vault::create(share, in_directory(&root));
+    vault.back_up(&random(1, 512), None, &[]);
+
+    vault.repository.prune(Duration::ZERO).unwrap();
+    for name in foreign {
+        assert!(root.join(name).exists(), "{name} is gone");
+    }
+    assert!(!root.join(abandoned).exists());
 }

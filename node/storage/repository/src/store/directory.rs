@@ -26,6 +26,8 @@ use super::{CONFIG, FILE_BYTES_MAX, LOCKS, Space, Store, StoreError, pending_ope
 /// The directory for files that are being written, and the age at which one counts as abandoned.
 const TEMPORARY: &str = "tmp";
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// The start of their names. A share may have had a `tmp` with other files before it became a repository.
+const TEMPORARY_PREFIX: &str = ".pollux-";
 
 pub(super) struct DirectoryStore {
     root: PathBuf,
@@ -67,7 +69,7 @@ impl DirectoryStore {
         let (temporary, parent) = (self.root.join(TEMPORARY), path.parent().unwrap_or(&self.root));
         self.ensure_directory(&temporary)?;
         self.ensure_directory(parent)?;
-        let mut file = tempfile::NamedTempFile::new_in(temporary)?;
+        let mut file = tempfile::NamedTempFile::with_prefix_in(TEMPORARY_PREFIX, temporary)?;
         file.as_file_mut().write_all(data)?;
         file.as_file().sync_all()?;
         // Only advice: backups should not displace the host's page cache.
@@ -136,7 +138,9 @@ impl Store for DirectoryStore {
     fn collect_garbage(&self) -> Result<(), StoreError> {
         let (directory, pending) = (self.root.join(TEMPORARY), PendingOperation::begin());
         for (file, meta) in files_below(&directory, 0, &pending).map_err(|error| io_error(&directory, error))? {
-            if meta.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)) {
+            let is_ours = file.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX);
+            let is_abandoned = meta.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER));
+            if is_ours && is_abandoned {
                 unless_gone(fs::remove_file(file.path())).map_err(|error| io_error(&file.path(), error))?;
             }
         }
