@@ -2,25 +2,64 @@
 //!
 //! A policy counts backups, not their age, so neither a wrong clock nor a long outage makes all of them expire.
 
-use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr};
+use std::{cmp::Reverse, collections::{BTreeMap, BTreeSet}, fmt, num::NonZeroU16, str::FromStr};
 
-use jiff::tz::TimeZone;
-use rustic_core::{KeepOptions, repofile::SnapshotFile};
-
-use crate::{
-    catalog::{Backup, BackupId},
-    error::RepositoryError,
+use jiff::{
+    Timestamp, Zoned,
+    civil::Date,
+    tz::{Offset, TimeZone},
 };
 
-/// Each unit's short form, and its other spellings.
-const UNITS: [&[&str]; 6] = [
-    &["", "last"],
-    &["h", "hour", "hours", "hourly"],
-    &["d", "day", "days", "daily"],
-    &["w", "week", "weeks", "weekly"],
-    &["m", "mo", "month", "months", "monthly"],
-    &["y", "year", "years", "yearly"],
+use crate::catalog::{Backup, BackupId};
+
+/// Each unit with its short form and its other spellings.
+const UNITS: [(Unit, &[&str]); 6] = [
+    (Unit::Last, &["", "last"]),
+    (Unit::Hour, &["h", "hour", "hours", "hourly"]),
+    (Unit::Day, &["d", "day", "days", "daily"]),
+    (Unit::Week, &["w", "week", "weeks", "weekly"]),
+    (Unit::Month, &["m", "mo", "month", "months", "monthly"]),
+    (Unit::Year, &["y", "year", "years", "yearly"]),
 ];
+
+#[derive(Clone, Copy)]
+enum Unit {
+    Last,
+    Hour,
+    Day,
+    Week,
+    Month,
+    Year,
+}
+
+/// A span of the calendar, of which a rule keeps one backup.
+#[derive(PartialEq, Eq)]
+enum Period {
+    /// The offset tells apart the two hours that the end of daylight saving gives one number.
+    Hour(Date, i8, Offset),
+    Day(Date),
+    /// A week of ISO 8601. Its year is not that of all its days, which `rustic_core`'s retention overlooks.
+    Week { year: i16, week: i8 },
+    Month { year: i16, month: i8 },
+    Year(i16),
+}
+
+impl Unit {
+    /// `None`: every backup counts by itself.
+    fn period(self, time: &Zoned) -> Option<Period> {
+        match self {
+            Self::Last => None,
+            Self::Hour => Some(Period::Hour(time.date(), time.hour(), time.offset())),
+            Self::Day => Some(Period::Day(time.date())),
+            Self::Week => {
+                let date = time.date().iso_week_date();
+                Some(Period::Week { year: date.year(), week: date.week() })
+            }
+            Self::Month => Some(Period::Month { year: time.year(), month: time.month() }),
+            Self::Year => Some(Period::Year(time.year())),
+        }
+    }
+}
 
 /// The numbers of last, hourly, daily, weekly, monthly and yearly backups to keep, such as `7d,4w,12m`.
 ///
@@ -48,7 +87,7 @@ impl FromStr for RetentionPolicy {
         let mut counts = [None; UNITS.len()];
         for rule in text.trim().trim_end_matches(',').split(',').map(str::trim) {
             let (count, unit) = rule.split_at(rule.find(|it: char| !it.is_ascii_digit()).unwrap_or(rule.len()));
-            let unit = UNITS.iter().position(|names| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim())));
+            let unit = UNITS.iter().position(|(_, names)| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim())));
             let (Some(unit), Ok(count)) = (unit, count.parse()) else {
                 return Err(RetentionPolicyError::InvalidRule(rule.into()));
             };
@@ -62,7 +101,7 @@ impl FromStr for RetentionPolicy {
 
 impl fmt::Display for RetentionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rules = self.0.iter().zip(UNITS).filter_map(|(count, names)| Some(format!("{}{}", (*count)?, names[0])));
+        let rules = self.0.iter().zip(UNITS).filter_map(|(count, (_, names))| Some(format!("{}{}", (*count)?, names[0])));
         f.write_str(&rules.collect::<Vec<_>>().join(","))
     }
 }
@@ -70,47 +109,54 @@ impl fmt::Display for RetentionPolicy {
 impl RetentionPolicy {
     /// The backups of `job` that are no longer needed. Each VM is counted separately, with days as in `zone`.
     ///
-    /// A VM's newest proven backup always stays, as do those in `spared`. Name the one that was just made there: after
-    /// the clock was set back, it is not the newest.
-    ///
-    /// # Errors
-    /// None is known; `rustic_core` refuses only an empty policy.
+    /// A VM's newest proven backup always stays, as do those in `spared`. So does a backup from after `now`, which
+    /// takes no other's place: a clock was wrong, and its age is unknown.
+    #[must_use]
     pub fn expired(
         &self,
         backups: &[Backup],
         job: &str,
         zone: &TimeZone,
+        now: Timestamp,
         spared: &[BackupId],
-    ) -> Result<Vec<BackupId>, RepositoryError> {
+    ) -> Vec<BackupId> {
         let mut by_vm: BTreeMap<&str, Vec<&Backup>> = BTreeMap::new();
-        for backup in backups.iter().filter(|backup| backup.metadata.job.as_deref() == Some(job)) {
-            by_vm.entry(&backup.metadata.vm_uuid).or_default().push(backup);
+        for backup in backups {
+            if backup.metadata.job.as_deref() == Some(job) && backup.metadata.time <= now {
+                by_vm.entry(&backup.metadata.vm_uuid).or_default().push(backup);
+            }
         }
-        let mut keep = KeepOptions::default();
-        [keep.keep_last, keep.keep_hourly, keep.keep_daily, keep.keep_weekly, keep.keep_monthly, keep.keep_yearly] =
-            self.0.map(|count| count.map(|count| count.get().into()));
+
         let mut expired = Vec::new();
-        for backups in by_vm.values() {
-            let proven =
-                backups.iter().filter(|it| it.proven).max_by_key(|it| it.metadata.time).map(|it| it.metadata.id);
-            // Only the time matters. The label carries the ID through.
-            let snapshot = |backup: &&Backup| SnapshotFile {
-                time: backup.metadata.time.to_zoned(zone.clone()),
-                label: backup.metadata.id.to_string(),
-                ..SnapshotFile::default()
-            };
-            let verdicts = keep.apply(backups.iter().map(snapshot).collect(), &jiff::Zoned::default())?;
-            let unwanted = verdicts.iter().filter(|it| !it.keep).filter_map(|it| it.snapshot.label.parse().ok());
-            expired.extend(unwanted.filter(|id| Some(*id) != proven && !spared.contains(id)));
+        for mut backups in by_vm.into_values() {
+            backups.sort_by_key(|backup| Reverse(backup.metadata.time));
+            let mut kept = self.kept(&backups, zone);
+            kept.extend(backups.iter().find(|backup| backup.proven).map(|backup| backup.metadata.id));
+            kept.extend(spared);
+            expired.extend(backups.iter().map(|backup| backup.metadata.id).filter(|id| !kept.contains(id)));
         }
         expired.sort_unstable();
-        Ok(expired)
+        expired
+    }
+
+    /// The backups of one VM that the rules keep.
+    fn kept(&self, newest_first: &[&Backup], zone: &TimeZone) -> BTreeSet<BackupId> {
+        let mut kept = BTreeSet::new();
+        for (count, (unit, _)) in self.0.iter().zip(UNITS) {
+            let Some(count) = count else { continue };
+            let period = |backup: &Backup| unit.period(&backup.metadata.time.to_zoned(zone.clone()));
+            let periods = newest_first.chunk_by(|newer, older| period(newer).is_some_and(|own| period(older) == Some(own)));
+
+            // As in restic, a rule that has too few periods also keeps the oldest backup.
+            let candidates = periods.map(|backups| &backups[0]).chain(newest_first.last());
+            kept.extend(candidates.take(count.get().into()).map(|backup| backup.metadata.id));
+        }
+        kept
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
     use proptest::prelude::*;
 
     use super::*;
@@ -132,7 +178,7 @@ mod tests {
 
     fn expired(policy: &str, backups: &[Backup], offset_h: i8, spared: &[BackupId]) -> Vec<u64> {
         let (policy, zone) = (policy.parse::<RetentionPolicy>().unwrap(), TimeZone::fixed(jiff::tz::offset(offset_h)));
-        policy.expired(backups, "nightly", &zone, spared).unwrap().into_iter().map(|id| id.0).collect()
+        policy.expired(backups, "nightly", &zone, Timestamp::MAX, spared).into_iter().map(|id| id.0).collect()
     }
 
     #[test]
@@ -151,6 +197,35 @@ mod tests {
         let backups = backups(times.map(|time| time.parse().unwrap()));
         assert_eq!(expired("2d", &backups, 0, &[]), [1]);
         assert_eq!(expired("2d", &backups, 1, &[]), [0]);
+    }
+
+    #[test]
+    fn week_that_spans_new_year_counts_once() {
+        let days = ["2025-12-20", "2025-12-27", "2025-12-30", "2026-01-02", "2026-01-06"];
+        let backups = backups(days.map(|day| format!("{day}T12:00Z").parse().unwrap()));
+        assert_eq!(expired("3w", &backups, 0, &[]), [0, 2]);
+    }
+
+    #[test]
+    fn weeks_of_one_number_in_one_year_count_twice() {
+        // The first days of week 1 of 2024 and of 2025.
+        let days = ["2023-06-01", "2024-01-01", "2024-12-30"];
+        let backups = backups(days.map(|day| format!("{day}T12:00Z").parse().unwrap()));
+        assert_eq!(expired("2w", &backups, 0, &[]), [0]);
+    }
+
+    #[test]
+    fn rule_with_too_few_periods_keeps_the_oldest_backup() {
+        assert_eq!(expired("2y", &daily(4), 0, &[]), [1, 2]);
+        assert_eq!(expired("1y", &daily(4), 0, &[]), [0, 1, 2]);
+    }
+
+    #[test]
+    fn backup_from_the_future_takes_no_place() {
+        let backups = daily(4);
+        let policy: RetentionPolicy = "2".parse().unwrap();
+        let now = backups[2].metadata.time;
+        assert_eq!(policy.expired(&backups, "nightly", &TimeZone::UTC, now, &[]), [BackupId(0)]);
     }
 
     #[test]

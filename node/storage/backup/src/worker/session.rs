@@ -69,7 +69,7 @@ impl Session {
                 let (policy, zone) =
                     (keep.parse::<RetentionPolicy>().map_err(invalid)?, time_zone(&zone).map_err(invalid)?);
                 let spared: Vec<_> = spared.into_iter().map(BackupId).collect();
-                let expired = policy.expired(&repository()?.catalog()?.backups, &job, &zone, &spared)?;
+                let expired = policy.expired(&repository()?.catalog()?.backups, &job, &zone, Timestamp::now(), &spared);
                 reply(if expired.is_empty() { Ok(()) } else { repository()?.delete_backups(&expired) }?)
             }
             Request::ExtendLock { until } => {
