@@ -39,6 +39,9 @@ pub struct SetRepository {
     pub location: Option<String>,
     /// The content of a file with the S3 access key.
     pub credentials: Option<SecretText>,
+    /// The bucket's region; empty: the default. Without it, a region in `credentials` counts, or else the present one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
     /// Certificates of a private CA for the S3 server, in PEM format.
     pub ca_certificates: Option<String>,
     /// The recovery key.

@@ -119,6 +119,9 @@ pub(crate) struct RepositoryArgs {
     /// A file with the S3 access key, as AWS, MinIO, rclone or s3cmd write it, or with AWS_ACCESS_KEY_ID=... lines.
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
+    /// The bucket's region; by default the one in the credentials file or in an AWS host name, or else us-east-1.
+    #[arg(long, value_name = "REGION")]
+    region: Option<String>,
     /// A file with the certificate of the S3 server's private CA.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
@@ -139,6 +142,7 @@ impl RepositoryArgs {
         Ok(SetRepository {
             location,
             credentials: read(self.credentials, "the credentials")?.map(SecretText),
+            region: self.region,
             ca_certificates: read(self.ca, "the CA certificate")?,
             key: self.key.as_deref().map(read_key).transpose()?,
             read_only: self.read_only,

@@ -1,8 +1,17 @@
 //! S3 credentials, from the files that providers and tools write.
 
+mod file_formats;
+
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use url::Url;
+
+use self::file_formats::Setting;
+use crate::location::S3Location;
+
+/// Maximum length of a region's name, in bytes.
+const REGION_BYTES_MAX: usize = 64;
 
 /// An access key for S3.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,52 +31,81 @@ pub enum CredentialsError {
     Ambiguous(&'static str),
     #[error("it has a session token, which would expire; use a permanent access key")]
     Temporary,
+    #[error("its access key ID contains a space or a quote; write each setting on a line of its own")]
+    InvalidKeyId,
+    #[error("a region has only letters, digits, - and _, such as eu-central-1")]
+    InvalidRegion,
+}
+
+impl S3Credentials {
+    /// Reads the files and the output of AWS's and MinIO's tools, the configuration of rclone or s3cmd, and assignments
+    /// in a Unix shell, cmd.exe or PowerShell. Of the aliases of MinIO's client, it takes the one for `server`.
+    ///
+    /// # Errors
+    /// See [`CredentialsError`].
+    pub fn parse(text: &str, server: Option<&S3Location>) -> Result<Self, CredentialsError> {
+        let mut profiles = file_formats::profiles(text.trim_start_matches('\u{feff}'));
+        let is_for_server = |profile: &Vec<Setting>| server.is_some_and(|server| names_server(profile, server));
+        if profiles.iter().any(is_for_server) {
+            profiles.retain(is_for_server);
+        }
+        let settings = profiles.concat();
+
+        if find(&settings, "session token", &["sessiontoken"])?.is_some() {
+            return Err(CredentialsError::Temporary);
+        }
+        let require = |what, names| find(&settings, what, names)?.ok_or(CredentialsError::Missing(what));
+        let key_id = require("access key ID", &["accesskeyid", "accesskey"])?;
+        if key_id.contains(|letter: char| letter.is_whitespace() || letter == '"') {
+            return Err(CredentialsError::InvalidKeyId);
+        }
+        let secret = require("secret access key", &["secretaccesskey", "secretkey"])?;
+
+        let credentials = Self { key_id, secret, region: None };
+        match find(&settings, "region", &["region", "defaultregion"])? {
+            Some(region) => credentials.with_region(&region),
+            None => Ok(credentials),
+        }
+    }
+
+    /// The region for which requests are signed, if one was given.
+    #[must_use]
+    pub fn region(&self) -> Option<&str> {
+        self.region.as_deref()
+    }
+
+    /// The same key for another region. An empty name stands for the default.
+    ///
+    /// # Errors
+    /// [`CredentialsError::InvalidRegion`].
+    pub fn with_region(self, region: &str) -> Result<Self, CredentialsError> {
+        let region = region.trim();
+        let is_plain = region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !is_plain || region.len() > REGION_BYTES_MAX {
+            return Err(CredentialsError::InvalidRegion);
+        }
+        Ok(Self { region: (!region.is_empty()).then(|| region.to_owned()), ..self })
+    }
 }
 
 impl FromStr for S3Credentials {
     type Err = CredentialsError;
 
-    /// Reads AWS's credentials file or CSV download, environment variables, the configuration of rclone or s3cmd, and
-    /// the JSON of MinIO's console.
     fn from_str(text: &str) -> Result<Self, CredentialsError> {
-        let settings = settings(text.trim_start_matches('\u{feff}'));
-        let find = |what: &'static str, names: &[&str]| {
-            let named = settings.iter().filter(|(name, value)| names.contains(&name.as_str()) && !value.is_empty());
-            let mut values: BTreeSet<_> = named.map(|(_, value)| value.clone()).collect();
-            if values.len() > 1 { Err(CredentialsError::Ambiguous(what)) } else { Ok(values.pop_first()) }
-        };
-        let require = |what, names| find(what, names)?.ok_or(CredentialsError::Missing(what));
-        if find("session token", &["sessiontoken"])?.is_some() {
-            return Err(CredentialsError::Temporary);
-        }
-        Ok(Self {
-            key_id: require("access key ID", &["accesskeyid", "accesskey"])?,
-            secret: require("secret access key", &["secretaccesskey", "secretkey"])?,
-            region: find("region", &["region", "defaultregion"])?,
-        })
+        Self::parse(text, None)
     }
 }
 
-/// All names and values. Names are reduced to their letters, in lower case and without a leading `export` or `aws`.
-fn settings(text: &str) -> Vec<(String, String)> {
-    let setting = |(name, value): (&str, &str)| {
-        let name: String = name.chars().filter(char::is_ascii_alphabetic).map(|it| it.to_ascii_lowercase()).collect();
-        let value = value.split(" #").next().unwrap_or_default().trim().trim_matches(['"', '\'']);
-        (name.trim_start_matches("export").trim_start_matches("aws").to_owned(), value.to_owned())
-    };
-    if let Ok(serde_json::Value::Object(fields)) = serde_json::from_str(text) {
-        return fields.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))).map(setting).collect();
-    }
-    let mut lines = text.split(['\r', '\n']).map(str::trim).filter(|it| !it.is_empty() && !it.starts_with(['#', ';']));
-    // A spreadsheet may have saved the CSV with semicolons.
-    let separators = [',', ';'];
-    match lines.clone().next() {
-        Some(header) if header.contains(separators) && !header.contains('=') => {
-            lines.next();
-            lines.flat_map(|row| header.split(separators).zip(row.split(separators))).map(setting).collect()
-        }
-        _ => lines.filter_map(|line| line.split_once(['=', ':'])).map(setting).collect(),
-    }
+/// The one value that the settings with these names have.
+fn find(settings: &[Setting], what: &'static str, names: &[&str]) -> Result<Option<String>, CredentialsError> {
+    let named = settings.iter().filter(|setting| names.contains(&setting.name.as_str()) && !setting.value.is_empty());
+    let mut values: BTreeSet<_> = named.map(|setting| setting.value.clone()).collect();
+    if values.len() > 1 { Err(CredentialsError::Ambiguous(what)) } else { Ok(values.pop_first()) }
+}
+
+fn names_server(profile: &[Setting], server: &S3Location) -> bool {
+    let mut urls = profile.iter().filter(|setting| setting.name == "url").flat_map(|setting| Url::parse(&setting.value));
+    urls.any(|url| url.origin() == server.endpoint.origin())
 }
 
 impl fmt::Debug for S3Credentials {
@@ -91,7 +129,19 @@ mod tests {
             "User name;Access key ID;Secret access key\nbackup;\"ID\";a/b+c=",
             "[vault]\ntype = s3\naccess_key_id = ID\nsecret_access_key = a/b+c=\nregion =\n",
             "{\"url\":\"http://host/\",\"accessKey\":\"ID\",\"secretKey\":\"a/b+c=\",\"api\":\"s3v4\"}",
-            "Access Key: ID\nSecret Key: a/b+c=\n",
+            "Access Key: ID\nSecret Key: a/b+c=\nExpiration: no-expiry\n",
+            r#"{"AccessKey": {"UserName": "backup", "AccessKeyId": "ID", "SecretAccessKey": "a/b+c="}}"#,
+            "AccessKey:\n  AccessKeyId: ID\n  SecretAccessKey: a/b+c=\n  Status: Active\n",
+            "ACCESSKEY\tID\t2027-01-02T09:00:00+00:00\ta/b+c=\tActive\tbackup\n",
+            r#"{"version": "10", "aliases": {"vault": {"accessKey": "ID", "secretKey": "a/b+c="}}}"#,
+            "export MC_HOST_vault=https://ID:a/b+c=@s3.example.org\n",
+            "@echo off\r\nSET AWS_ACCESS_KEY_ID=ID\r\nset \"AWS_SECRET_ACCESS_KEY=a/b+c=\"\r\n",
+            "setx AWS_ACCESS_KEY_ID ID\r\nsetx AWS_SECRET_ACCESS_KEY \"a/b+c=\"\r\n",
+            "$Env:AWS_ACCESS_KEY_ID=\"ID\";\r\n$env:AWS_SECRET_ACCESS_KEY = 'a/b+c='# new\r\n",
+            "export AWS_ACCESS_KEY_ID=ID AWS_SECRET_ACCESS_KEY=a/b+c=;\n",
+            "[default] # office, new\naws_access_key_id = ID\t# new\naws_secret_access_key = a/b+c= ; rotated\n",
+            "User name,Password,Access key ID,Secret access key\r\nb,\"x,\"\"y;\",ID,a/b+c=\r\n",
+            "User name,Password,Access key ID,Secret access key\r\nb,x;y,ID,a/b+c=\r\n",
         ] {
             let expected = S3Credentials { key_id: "ID".into(), secret: "a/b+c=".into(), region: None };
             assert_eq!(text.parse(), Ok(expected), "{text}");
@@ -105,6 +155,27 @@ mod tests {
         assert_eq!(parse("access_key=a\nsecret_key=\n"), CredentialsError::Missing("secret access key"));
         assert_eq!(parse("[a]\naccess_key=a\n[b]\naccess_key=b\n"), CredentialsError::Ambiguous("access key ID"));
         assert_eq!(parse("access_key=a\nsecret_key=b\nAWS_SESSION_TOKEN=c"), CredentialsError::Temporary);
+        assert_eq!(parse("access_key=a secret_key=b\n"), CredentialsError::InvalidKeyId);
+        assert_eq!(parse("access_key=a\nsecret_key=b\nregion=eu/west"), CredentialsError::InvalidRegion);
+    }
+
+    #[test]
+    fn quotes_protect_a_secret_that_looks_like_a_comment() {
+        let credentials: S3Credentials = "access_key=ID\nsecret_key=\"a #b ;c\" # new".parse().unwrap();
+        assert_eq!(credentials.secret, "a #b ;c");
+    }
+
+    #[test]
+    fn alias_is_chosen_by_its_server() {
+        let config = r#"{"aliases": {
+            "other": {"url": "https://s3.example.org:9000", "accessKey": "OTHER", "secretKey": "x"},
+            "vault": {"url": "https://s3.example.org", "accessKey": "ID", "secretKey": "y"}}}"#;
+        let key_id = |location: &str| {
+            let Ok(crate::RepositoryLocation::S3(server)) = location.parse() else { panic!("{location}") };
+            S3Credentials::parse(config, Some(&server)).map(|credentials| credentials.key_id)
+        };
+        assert_eq!(key_id("s3://s3.example.org/backups").as_deref(), Ok("ID"));
+        assert_eq!(key_id("s3://s3.example.com/backups"), Err(CredentialsError::Ambiguous("access key ID")));
     }
 
     proptest! {

@@ -70,8 +70,10 @@ pub enum StoreError {
     NoBucket(String),
     #[error("bucket {0} does not have Object Lock enabled; create a bucket with it")]
     NoObjectLock(String),
-    #[error("the S3 server denied access ({code}: {message}); check the access key, its permissions and the region")]
+    #[error("the S3 server denied access ({code}: {message}); check the access key, its permissions and --region")]
     Denied { code: String, message: String },
+    #[error("the S3 server expects another region ({code}: {message}); give the bucket's with --region")]
+    WrongRegion { code: String, message: String },
     #[error("the S3 server answered with HTTP {status} ({code}: {message})")]
     Refused { status: u16, code: String, message: String },
     #[error("the server's answer is not S3; check the address and the port")]

@@ -187,9 +187,10 @@ impl DaemonApiService {
             timeout_ms: change.timeout_ms.unwrap_or(old.timeout_ms),
         };
         let needs_s3 = settings.object_lock_ms.is_some() || settings.as_of.is_some();
-        if !is_s3(&settings) && (needs_s3 || change.credentials.is_some() || change.ca_certificates.is_some()) {
+        let has_s3_flags = change.credentials.is_some() || change.region.is_some() || change.ca_certificates.is_some();
+        if !is_s3(&settings) && (needs_s3 || has_s3_flags) {
             return Err(ApiError::invalid(
-                "--credentials, --ca, --lock and --as-of apply only to S3, not to a directory",
+                "--credentials, --region, --ca, --lock and --as-of apply only to S3, not to a directory",
             ));
         }
         Ok(settings)
@@ -203,20 +204,13 @@ impl DaemonApiService {
         given: SetRepository,
         known: Option<RepositorySecrets>,
     ) -> Result<RepositorySecrets, ApiError> {
-        let credentials = given.credentials.map(|text| text.0.parse::<S3Credentials>()).transpose();
-        let credentials =
-            credentials.map_err(|error| ApiError::invalid(format!("the credentials file is invalid: {error}")))?;
+        let credentials = s3_credentials(settings, &given, known.as_ref().and_then(|known| known.credentials.as_ref()))?;
         if given.ca_certificates.as_ref().is_some_and(|pem| pem.len() > CA_BYTES_MAX) {
             return Err(ApiError::invalid(format!("the CA file is larger than {CA_BYTES_MAX} bytes"))
                 .todo("give only the server's CA"));
         }
         let for_s3 = known.as_ref().filter(|_| is_s3(settings));
-        let credentials = credentials.or_else(|| for_s3?.credentials.clone());
         let ca_certificates = given.ca_certificates.or_else(|| for_s3?.ca_certificates.clone());
-        if is_s3(settings) && credentials.is_none() {
-            return Err(ApiError::invalid("a repository on S3 needs an access key")
-                .todo("give it in a file: --credentials FILE"));
-        }
         let with = match (given.key, known) {
             (Some(typed), _) => OpenWith::RecoveryKey(typed.0),
             (None, Some(known)) => OpenWith::Keys(Box::new(known.keys)),
@@ -237,6 +231,30 @@ impl DaemonApiService {
         self.0.minter().fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
+}
+
+/// The access key and the region after a change. `None`: the repository is a directory.
+fn s3_credentials(
+    settings: &RepositorySettings,
+    given: &SetRepository,
+    known: Option<&S3Credentials>,
+) -> Result<Option<S3Credentials>, ApiError> {
+    let Ok(RepositoryLocation::S3(server)) = settings.location.parse() else { return Ok(None) };
+    let credentials = match (&given.credentials, known) {
+        (Some(file), _) => S3Credentials::parse(&file.0, Some(&server))
+            .map_err(|error| ApiError::invalid(format!("the credentials file is invalid: {error}")))?,
+        (None, Some(known)) => known.clone(),
+        (None, None) => {
+            return Err(ApiError::invalid("a repository on S3 needs an access key")
+                .todo("give it in a file: --credentials FILE"));
+        }
+    };
+
+    // A new access key leaves the bucket where it is.
+    let region = given.region.as_deref().or(credentials.region()).or(known.and_then(S3Credentials::region));
+    let region = region.unwrap_or_default().to_owned();
+    let credentials = credentials.with_region(&region);
+    credentials.map(Some).map_err(|error| ApiError::invalid(format!("the region is invalid: {error}")))
 }
 
 fn is_s3(settings: &RepositorySettings) -> bool {

@@ -185,6 +185,9 @@ impl S3Client {
             (_, "NoSuchKey" | "NoSuchVersion") => StoreError::NotFound { path },
             (_, "InvalidRange") => StoreError::Damaged { path },
             (_, "NoSuchBucket") => StoreError::NoBucket(self.bucket().into()),
+            (_, "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" | "InvalidRegion") => {
+                StoreError::WrongRegion { code, message }
+            }
             (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => StoreError::Full,
             (400..500, "") if !matches!(status, 408 | 429) => StoreError::InvalidResponse,
             (401 | 403, _) => StoreError::Denied { code, message },
