@@ -2,10 +2,13 @@
 //!
 //! It takes no lock, so it works on read-only storage. Pruning keeps the packs that it replaces for a day.
 
-use std::ops::Range;
+use std::{
+    collections::{BTreeMap, HashSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
-use rustic_core::repofile::BlobType;
+use rustic_core::{Id, repofile::BlobType};
 
 use crate::{
     blob_codec::chunk_id,
@@ -13,31 +16,71 @@ use crate::{
     catalog::Backup,
     chunk_map::{ChunkMap, ZEROS},
     error::RepositoryError,
-    layout::{BackupContents, DEFINITION},
+    layout::DEFINITION,
     repository::Repository,
 };
 
 /// An open backup.
 pub struct BackupReader {
     blobs: BlobReader,
-    contents: BackupContents,
+    contents: BlobLists,
+}
+
+/// The blobs of a backup's small files and disks.
+struct BlobLists {
+    files: BTreeMap<String, (Id, u64)>,
+    disks: BTreeMap<String, ChunkMap>,
 }
 
 /// A disk of a [`BackupReader`].
 pub struct DiskReader<'a> {
     blobs: &'a BlobReader,
     name: &'a str,
-    map: ChunkMap,
+    map: &'a ChunkMap,
 }
 
 impl Repository {
-    /// Opens a backup from the [catalog](Self::catalog).
+    /// Opens a backup from the [catalog](Self::catalog). Blobs that the index has lost are looked up in the packs.
     ///
     /// # Errors
     /// [Damage](RepositoryError::is_damage), or a failure of the storage.
     pub fn open_backup(&self, backup: &Backup) -> Result<BackupReader, RepositoryError> {
-        let blobs = BlobReader::load(self)?;
-        Ok(BackupReader { contents: BackupContents::load(&blobs, *backup.snapshot.tree)?, blobs })
+        let mut blobs = BlobReader::load_intact(self)?;
+        let contents = match BlobLists::load(&blobs, backup) {
+            Err(RepositoryError::MissingBlob(_)) => {
+                blobs.recover(|blob| blob.kind == BlobType::Tree)?;
+                BlobLists::load(&blobs, backup)?
+            }
+            loaded => loaded?,
+        };
+
+        let missing = contents.missing_from(&blobs);
+        if !missing.is_empty() {
+            blobs.recover(|blob| missing.contains(&blob.id))?;
+        }
+        Ok(BackupReader { blobs, contents })
+    }
+}
+
+impl BlobLists {
+    fn load(blobs: &BlobReader, backup: &Backup) -> Result<Self, RepositoryError> {
+        let contents = backup.contents(blobs)?;
+        let mut disks = BTreeMap::new();
+        for (name, disk) in contents.disks {
+            disks.insert(name, disk.load(blobs)?);
+        }
+        Ok(Self { files: contents.files, disks })
+    }
+
+    fn missing_from(&self, blobs: &BlobReader) -> HashSet<Id> {
+        let is_missing = |id: Id| blobs.find(BlobType::Data, id).is_none();
+        let mut missing: HashSet<Id> = self.files.values().map(|(id, _)| *id).filter(|id| is_missing(*id)).collect();
+        for map in self.disks.values() {
+            for range in map.ranges_where(is_missing) {
+                missing.extend(map.chunks(range).map(|(_, id)| id));
+            }
+        }
+        missing
     }
 }
 
@@ -60,17 +103,17 @@ impl BackupReader {
 
     /// The name of each disk, and its size in bytes.
     pub fn disks(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.contents.disks.iter().map(|(name, disk)| (name.as_str(), disk.size))
+        self.contents.disks.iter().map(|(name, map)| (name.as_str(), map.size()))
     }
 
     /// Opens a disk.
     ///
     /// # Errors
-    /// [`RepositoryError::NoSuchDisk`], or as for [`Repository::open_backup`].
+    /// [`RepositoryError::NoSuchDisk`].
     pub fn disk(&self, name: &str) -> Result<DiskReader<'_>, RepositoryError> {
         let entry = self.contents.disks.get_key_value(name);
-        let (name, disk) = entry.ok_or_else(|| RepositoryError::NoSuchDisk(name.into()))?;
-        Ok(DiskReader { blobs: &self.blobs, name, map: disk.load(&self.blobs)? })
+        let (name, map) = entry.ok_or_else(|| RepositoryError::NoSuchDisk(name.into()))?;
+        Ok(DiskReader { blobs: &self.blobs, name, map })
     }
 }
 
@@ -82,7 +125,7 @@ impl DiskReader<'_> {
         self.map.ranges_where(|id| id != zeros)
     }
 
-    /// The ranges whose chunks the repository has lost, as far as its index knows.
+    /// The ranges whose chunks the repository is known to have lost.
     #[must_use]
     pub fn lost_ranges(&self) -> Vec<Range<u64>> {
         self.map.ranges_where(|id| self.blobs.find(BlobType::Data, id).is_none())

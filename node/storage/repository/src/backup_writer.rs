@@ -164,8 +164,9 @@ impl BackupWriter {
         self.check_complete(&others.lock())?;
 
         let disk_bytes = contents.disks.values().map(|disk| disk.size).sum();
-        let backup = Backup::new(metadata, tree, disk_bytes, self.packs.written_bytes());
+        let backup = Backup::new(metadata, tree, contents.disks.len(), disk_bytes, self.packs.written_bytes());
         self.blobs.repository.rustic(Some(&self.lock))?.save_snapshots(vec![backup.snapshot.clone()])?;
+        self.blobs.repository.keep_reserve();
         Ok(backup)
     }
 

@@ -1,6 +1,9 @@
 //! Reads blobs and verifies them. Neighbours in a pack share a request.
 
-use std::{collections::HashMap, ops::Range};
+use std::{
+    collections::{BTreeSet, HashMap},
+    ops::Range,
+};
 
 use bytes::Bytes;
 use rayon::prelude::*;
@@ -8,6 +11,7 @@ use rustic_core::{DataId, FileType, Id, TreeId, repofile::BlobType};
 
 use crate::{
     error::RepositoryError,
+    pack_format::IndexedBlob,
     repository::{Index, Repository},
     rustic_backend::file_path,
     store::StoreError,
@@ -22,9 +26,14 @@ const GAP_BYTES_MAX: u64 = 256 << 10;
 pub(crate) struct BlobReader {
     pub(crate) repository: Repository,
     index: Index,
+    /// Packs whose entries in the index do not count.
+    pub(crate) damaged_packs: BTreeSet<Id>,
+    /// Intact blobs that were found without the index.
+    pub(crate) recovered: HashMap<(BlobType, Id), BlobAddress>,
 }
 
 /// The place of a blob.
+#[derive(Clone)]
 pub(crate) struct BlobAddress {
     id: Id,
     pub(crate) pack: Id,
@@ -32,12 +41,25 @@ pub(crate) struct BlobAddress {
     plain_bytes: Option<u32>,
 }
 
+impl BlobAddress {
+    pub(crate) fn new(pack: Id, blob: &IndexedBlob) -> Self {
+        let start = blob.offset as u64;
+        Self { id: blob.id, pack, range: start..start + blob.length as u64, plain_bytes: blob.uncompressed_length }
+    }
+}
+
 impl BlobReader {
     pub(crate) fn load(repository: &Repository) -> Result<Self, RepositoryError> {
-        Ok(Self { repository: repository.clone(), index: repository.load_index()? })
+        let index = repository.load_index()?;
+        Ok(Self { repository: repository.clone(), index, damaged_packs: BTreeSet::new(), recovered: HashMap::new() })
     }
 
     pub(crate) fn find(&self, kind: BlobType, id: Id) -> Option<BlobAddress> {
+        let indexed = self.find_in_index(kind, id).filter(|blob| !self.damaged_packs.contains(&blob.pack));
+        indexed.or_else(|| self.recovered.get(&(kind, id)).cloned())
+    }
+
+    fn find_in_index(&self, kind: BlobType, id: Id) -> Option<BlobAddress> {
         let entry = match kind {
             BlobType::Data => self.index.get_index_entry(&DataId::from(id)),
             BlobType::Tree => self.index.get_index_entry(&TreeId::from(id)),

@@ -13,7 +13,9 @@ use rustic_core::{
 };
 
 use crate::{
+    blob_reader::BlobReader,
     error::RepositoryError,
+    layout::BackupContents,
     lock::{LockMode, USERNAME},
     repository::{Repository, Rustic},
     rustic_backend::file_path,
@@ -24,6 +26,7 @@ use crate::{
 const ID: &str = "pollux=";
 const VM_UUID: &str = "vm=";
 const JOB: &str = "job=";
+const DISKS: &str = "disks=";
 const QUIESCED: &str = "quiesced";
 const PROVEN: &str = "proven";
 
@@ -86,7 +89,13 @@ impl FromStr for BackupId {
 }
 
 impl Backup {
-    pub(crate) fn new(metadata: BackupMetadata, tree: Id, disk_bytes: u64, added_bytes: u64) -> Self {
+    pub(crate) fn new(
+        metadata: BackupMetadata,
+        tree: Id,
+        disk_count: usize,
+        disk_bytes: u64,
+        added_bytes: u64,
+    ) -> Self {
         let mut summary = SnapshotSummary::default();
         (summary.total_bytes_processed, summary.data_added_packed) = (disk_bytes, added_bytes);
         let mut snapshot = SnapshotFile {
@@ -102,7 +111,21 @@ impl Backup {
         let tags = [format!("{ID}{}", metadata.id), format!("{VM_UUID}{}", metadata.vm_uuid)].into_iter();
         let tags = tags.chain(metadata.job.as_ref().map(|job| format!("{JOB}{job}")));
         tags.chain(metadata.quiesced.then(|| QUIESCED.into())).for_each(|tag| snapshot.tags.add(tag));
+        snapshot.tags.add(format!("{DISKS}{disk_count}"));
         Self { metadata, proven: false, disk_bytes, added_bytes, snapshot }
+    }
+
+    /// Loads the top levels of its tree, and checks that they have all of its disks. `restic repair snapshots` and
+    /// `restic rewrite` cut parts out of a tree, and leave a snapshot that is consistent in itself.
+    pub(crate) fn contents(&self, blobs: &BlobReader) -> Result<BackupContents, RepositoryError> {
+        let contents = BackupContents::load(blobs, *self.snapshot.tree)?;
+        let count = self.snapshot.tags.iter().find_map(|tag| tag.strip_prefix(DISKS)?.parse::<usize>().ok());
+        let has_all = match count {
+            Some(count) => contents.disks.len() == count,
+            // Version 0.4.0 recorded only the size, which older versions of restic drop.
+            None => contents.disks.values().map(|disk| disk.size).sum::<u64>() >= self.disk_bytes,
+        };
+        if has_all { Ok(contents) } else { Err(RepositoryError::UnknownLayout("it lacks a disk")) }
     }
 
     fn from_snapshot(snapshot: SnapshotFile) -> Option<Self> {
@@ -162,6 +185,22 @@ impl Repository {
         let rustic = self.rustic(None)?;
         let named = snapshots(&rustic)?.backups.into_iter().filter(|it| ids.contains(&it.metadata.id));
         Ok(rustic.delete_snapshots(&named.map(|backup| backup.snapshot.id).collect::<Vec<_>>())?)
+    }
+
+    /// Deletes the snapshot files that cannot be read, which stop pruning, and returns their paths.
+    ///
+    /// # Errors
+    /// A failure of the storage. Some may have been deleted.
+    pub fn delete_damaged_snapshots(&self) -> Result<Vec<String>, RepositoryError> {
+        // One failed read might be a fault in transit.
+        let suspects = self.catalog()?.damaged_files;
+        let mut damaged = self.catalog()?.damaged_files;
+        damaged.retain(|path| suspects.contains(path));
+
+        for path in &damaged {
+            self.store.delete(path)?;
+        }
+        Ok(damaged)
     }
 }
 

@@ -19,6 +19,8 @@ pub enum RepositoryError {
     AlreadyExists,
     #[error("this location holds backup data, but its `config` file is missing; restore that, or use another location")]
     ConfigMissing,
+    #[error("its `config` file is damaged or missing; a verification by the cluster that writes to it rewrites that")]
+    ConfigDamaged,
     #[error("the key does not open this repository; check the location and the key")]
     WrongKey,
     #[error("the repository has format version {0}; upgrade it with `restic migrate upgrade_repo_v2`")]
@@ -32,7 +34,7 @@ pub enum RepositoryError {
     LockExpired,
     #[error("{0} is missing from the repository's index; use another backup")]
     MissingBlob(String),
-    #[error("the backup was not made by this version of Pollux or an earlier one: {0}")]
+    #[error("the backup is damaged, or a later version of Pollux has made it: {0}")]
     UnknownLayout(&'static str),
     #[error("the backup has no disk {0:?}")]
     NoSuchDisk(String),
@@ -52,7 +54,7 @@ impl RepositoryError {
     /// True if stored data is lost or wrong, as opposed to unreachable.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::MissingBlob(_) | Self::Store(StoreError::NotFound { .. } | StoreError::Damaged { .. }))
+        matches!(self, Self::MissingBlob(_)) || matches!(self, Self::Store(error) if error.is_damage())
     }
 
     pub(crate) fn unaligned(disk: &str) -> Self {

@@ -77,7 +77,7 @@ impl Repository {
 
 pub(crate) fn unless_damaged<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match read {
-        Err(StoreError::Damaged { .. } | StoreError::NotFound { .. }) => Ok(None),
+        Err(error) if error.is_damage() => Ok(None),
         read => read.map(Some),
     }
 }

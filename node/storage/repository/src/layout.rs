@@ -105,6 +105,10 @@ impl BackupContents {
             Some(&[blob]) => Some((node.name.clone(), (*blob, node.meta.size))),
             _ => None,
         };
+        // `restic repair snapshots` leaves a lost file without content. Even an empty file of ours has a blob.
+        if top.iter().any(|node| node.is_file() && node.content.as_ref().is_none_or(Vec::is_empty)) {
+            return Err(RepositoryError::UnknownLayout("a file has lost its content"));
+        }
         let files: BTreeMap<_, _> = top.iter().filter_map(small_file).collect();
         if !files.contains_key(DEFINITION) {
             return Err(RepositoryError::UnknownLayout("it has no VM definition"));

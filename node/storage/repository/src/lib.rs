@@ -1,7 +1,7 @@
 //! Backup repositories in restic's format, in a directory or on S3 (ADR 0052).
 //!
 //! A [`BackupWriter`] takes the chunks of a VM's disks in any order, and a [`BackupReader`] returns any of them. Stock
-//! restic can check the repository and restore from it. `rustic_core` handles keys, the index, retention and pruning.
+//! restic can check the repository and restore from it. `rustic_core` handles keys, the index and pruning.
 //!
 //! This package belongs in a child process for each operation, never in the daemon. Every call blocks, and a hung
 //! directory blocks the process's thread pool. The index of the whole repository is held in memory. `rustic_core`'s
@@ -15,6 +15,7 @@ mod catalog;
 mod chunk_map;
 mod error;
 mod file_cache;
+mod index_fallback;
 mod index_repair;
 mod keys;
 mod layout;
@@ -23,6 +24,7 @@ mod lock;
 mod pack_format;
 mod pack_writer;
 mod prune;
+mod recovery_files;
 mod repository;
 mod retention;
 mod rustic_backend;
@@ -38,6 +40,7 @@ pub use error::RepositoryError;
 pub use keys::{RecoveryKey, RepositoryKey};
 pub use location::{LocationError, RepositoryLocation, S3Location};
 pub use prune::{DELETION_DELAY, PruneReport};
+pub use recovery_files::KeyFileCheck;
 pub use repository::Repository;
 pub use retention::{RetentionPolicy, RetentionPolicyError};
 pub use s3_credentials::{CredentialsError, S3Credentials};

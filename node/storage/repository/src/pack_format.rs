@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::{blob_codec::BlobCodec, error::RepositoryError};
 
+pub(crate) const LENGTH_FIELD_BYTES: u64 = 4;
 const TREE: u8 = 1;
 const COMPRESSED: u8 = 2;
 
@@ -52,13 +53,24 @@ pub(crate) fn append_header(
     Ok(())
 }
 
+/// The length of a pack's header with its length field, from the pack's last bytes.
+pub(crate) fn trailer_bytes(tail: &[u8]) -> Option<u64> {
+    Some(u64::from(u32::from_le_bytes(*tail.last_chunk()?)) + LENGTH_FIELD_BYTES)
+}
+
 /// The blobs of a pack. `None`: its header is damaged.
 pub(crate) fn parse_header(pack: &[u8], codec: &BlobCodec) -> Option<Vec<IndexedBlob>> {
+    parse_trailer(pack, pack.len(), codec)
+}
+
+/// The same, from at least the last [`trailer_bytes`] of a pack of this size.
+pub(crate) fn parse_trailer(tail: &[u8], pack_bytes: usize, codec: &BlobCodec) -> Option<Vec<IndexedBlob>> {
     fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
         bytes.split_off(..N)?.try_into().ok()
     }
-    let (rest, length) = pack.split_last_chunk()?;
-    let (data, header) = rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?);
+    let (rest, length) = tail.split_last_chunk()?;
+    let (_, header) = rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?);
+    let data_bytes = pack_bytes.checked_sub(header.len() + length.len())?;
     let header = codec.decrypt(header)?;
     let (mut rest, mut blobs, mut offset) = (header.as_slice(), Vec::new(), 0);
     while let Some([flags]) = take(&mut rest) {
@@ -69,7 +81,7 @@ pub(crate) fn parse_header(pack: &[u8], codec: &BlobCodec) -> Option<Vec<Indexed
         blobs.push(IndexedBlob { id: Id::new(take(&mut rest)?), kind, offset, length, uncompressed_length });
         offset += length;
     }
-    (offset == data.len()).then_some(blobs)
+    (offset == data_bytes).then_some(blobs)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Creates and opens a repository.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     path::{Path, PathBuf},
     sync::Arc,
@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use rustic_core::{
     ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
     RepositoryOptions, RusticError,
+    repofile::{IndexFile, IndexPack},
 };
 
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
 /// A pack is written once it has this many bytes. Larger ones mean fewer requests, but more to rewrite when pruning.
 pub(crate) const PACK_BYTES: usize = 16 << 20;
 /// The first format with compression.
-const FORMAT_VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 /// Attempts to read an index that a prune is replacing.
 const INDEX_ATTEMPTS: usize = 3;
 /// `rustic_core`'s code for a failed authentication.
@@ -41,6 +42,8 @@ pub struct Repository {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) codec: BlobCodec,
     pub(crate) cache: Option<PathBuf>,
+    /// Index files that are not read, because they are damaged.
+    skipped_index_files: Arc<BTreeSet<Id>>,
     key: RepositoryKey,
 }
 
@@ -67,7 +70,9 @@ impl Repository {
             .set_datapack_growfactor(0_u32)
             .set_treepack_growfactor(0_u32);
         let created = rustic.init(&Credentials::password(recovery_key.expose()), &KeyOptions::default(), &config)?;
-        Self::with_store(store, options, RepositoryKey(created.key()))
+        let repository = Self::with_store(store, options, RepositoryKey(created.key()))?;
+        repository.keep_reserve();
+        Ok(repository)
     }
 
     /// Opens a repository with the key from its recovery sheet. Also returns that key as restic needs it typed.
@@ -76,27 +81,54 @@ impl Repository {
     /// As for [`Self::open`].
     pub fn recover(options: &StoreOptions, typed: &RecoveryKey) -> Result<(Self, RecoveryKey), RepositoryError> {
         let store = store::connect(options)?;
-        let open =
-            |key: &RecoveryKey| unlock(unopened(plain_backend(&store), None)?, &Credentials::password(key.expose()));
+        let open = |key: &RecoveryKey| open_with_recovery_key(&store, key);
         let (opened, key) = match (open(typed), typed.corrected()) {
             (Err(RepositoryError::WrongKey), Some(corrected)) => (open(&corrected)?, corrected),
             (opened, _) => (opened?, typed.clone()),
         };
-        Ok((Self::with_store(store, options, RepositoryKey(opened.key()))?, key))
+        Ok((Self::with_store(store, options, opened)?, key))
     }
 
     /// Opens a repository with the key that [`Self::key`] returned.
     ///
     /// # Errors
-    /// [`RepositoryError::NoRepository`], [`RepositoryError::WrongKey`], or a failure of the storage.
+    /// [`RepositoryError::NoRepository`], [`RepositoryError::WrongKey`], [`RepositoryError::ConfigDamaged`], or a
+    /// failure of the storage.
     pub fn open(options: &StoreOptions, key: &RepositoryKey) -> Result<Self, RepositoryError> {
         Self::with_store(store::connect(options)?, options, key.clone())
     }
 
+    /// Like [`Self::open`], but rewrites a damaged or missing `config` file. Also returns true if it has.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn open_and_repair(options: &StoreOptions, key: &RepositoryKey) -> Result<(Self, bool), RepositoryError> {
+        let repository = Self::unchecked(store::connect(options)?, options, key.clone())?;
+        match repository.check_config() {
+            Ok(()) => Ok((repository, false)),
+            Err(RepositoryError::ConfigDamaged) => {
+                repository.rewrite_config()?;
+                repository.check_config()?;
+                Ok((repository, true))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     fn with_store(store: Arc<dyn Store>, options: &StoreOptions, key: RepositoryKey) -> Result<Self, RepositoryError> {
-        let repository = Self { store, codec: BlobCodec::new(&key.0)?, cache: options.cache.clone(), key };
-        repository.rustic(None)?;
+        let repository = Self::unchecked(store, options, key)?;
+        repository.check_config()?;
         Ok(repository)
+    }
+
+    fn unchecked(store: Arc<dyn Store>, options: &StoreOptions, key: RepositoryKey) -> Result<Self, RepositoryError> {
+        let codec = BlobCodec::new(&key.0)?;
+        Ok(Self { store, codec, cache: options.cache.clone(), skipped_index_files: Arc::default(), key })
+    }
+
+    /// A view in which these index files do not exist.
+    pub(crate) fn without_index_files(&self, ids: BTreeSet<Id>) -> Self {
+        Self { skipped_index_files: Arc::new(ids), ..self.clone() }
     }
 
     /// The key for [`Self::open`].
@@ -129,8 +161,13 @@ impl Repository {
         lock: Option<&RepositoryLock>,
         directory: Option<&Path>,
     ) -> Result<Rustic, RepositoryError> {
-        let (store, lock, cache) = (self.store.clone(), lock.map(RepositoryLock::validity), self.cache.clone());
-        unlock(unopened(RusticBackend { store, lock, cache }, directory)?, &Credentials::Masterkey(self.key.0.clone()))
+        let backend = RusticBackend {
+            store: self.store.clone(),
+            lock: lock.map(RepositoryLock::validity),
+            cache: self.cache.clone(),
+            skipped_index_files: self.skipped_index_files.clone(),
+        };
+        unlock(unopened(backend, directory)?, &Credentials::Masterkey(self.key.0.clone()))
     }
 
     pub(crate) fn file_ids(&self, kind: FileType) -> Result<BTreeSet<Id>, StoreError> {
@@ -145,18 +182,46 @@ impl Repository {
     }
 
     pub(crate) fn load_index(&self) -> Result<Index, RepositoryError> {
-        let mut attempts = 1;
-        loop {
-            match self.rustic(None)?.to_indexed().map_err(RepositoryError::from) {
-                Err(RepositoryError::Store(StoreError::NotFound { .. })) if attempts < INDEX_ATTEMPTS => attempts += 1,
-                index => return index,
+        retry_if_index_replaced(|| Ok(self.rustic(None)?.to_indexed()?))
+    }
+
+    /// Applies `summarize` to each pack that the index lists, apart from those that await their deletion.
+    pub(crate) fn indexed_packs<T>(
+        &self,
+        summarize: impl Fn(&IndexPack) -> T,
+    ) -> Result<BTreeMap<Id, T>, RepositoryError> {
+        retry_if_index_replaced(|| {
+            let mut packs = BTreeMap::new();
+            for file in self.rustic(None)?.stream_files::<IndexFile>()? {
+                let (_, file) = file?;
+                packs.extend(file.packs.iter().map(|pack| (*pack.id, summarize(pack))));
             }
+            Ok(packs)
+        })
+    }
+}
+
+fn retry_if_index_replaced<T>(read: impl Fn() -> Result<T, RepositoryError>) -> Result<T, RepositoryError> {
+    let mut attempts = 1;
+    loop {
+        match read() {
+            Err(RepositoryError::Store(StoreError::NotFound { .. })) if attempts < INDEX_ATTEMPTS => attempts += 1,
+            result => return result,
         }
     }
 }
 
+/// Derives the repository's key from its key files, as a new cluster does.
+pub(crate) fn open_with_recovery_key(
+    store: &Arc<dyn Store>,
+    key: &RecoveryKey,
+) -> Result<RepositoryKey, RepositoryError> {
+    let opened = unlock(unopened(plain_backend(store), None)?, &Credentials::password(key.expose()))?;
+    Ok(RepositoryKey(opened.key()))
+}
+
 fn plain_backend(store: &Arc<dyn Store>) -> RusticBackend {
-    RusticBackend { store: store.clone(), lock: None, cache: None }
+    RusticBackend { store: store.clone(), lock: None, cache: None, skipped_index_files: Arc::default() }
 }
 
 fn unopened(backend: RusticBackend, tree_cache: Option<&Path>) -> Result<rustic_core::Repository<()>, RepositoryError> {

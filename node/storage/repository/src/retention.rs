@@ -2,7 +2,13 @@
 //!
 //! A policy counts backups, not their age, so neither a wrong clock nor a long outage makes all of them expire.
 
-use std::{cmp::Reverse, collections::{BTreeMap, BTreeSet}, fmt, num::NonZeroU16, str::FromStr};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    num::NonZeroU16,
+    str::FromStr,
+};
 
 use jiff::{
     Timestamp, Zoned,
@@ -39,8 +45,14 @@ enum Period {
     Hour(Date, i8, Offset),
     Day(Date),
     /// A week of ISO 8601. Its year is not that of all its days, which `rustic_core`'s retention overlooks.
-    Week { year: i16, week: i8 },
-    Month { year: i16, month: i8 },
+    Week {
+        year: i16,
+        week: i8,
+    },
+    Month {
+        year: i16,
+        month: i8,
+    },
     Year(i16),
 }
 
@@ -87,7 +99,8 @@ impl FromStr for RetentionPolicy {
         let mut counts = [None; UNITS.len()];
         for rule in text.trim().trim_end_matches(',').split(',').map(str::trim) {
             let (count, unit) = rule.split_at(rule.find(|it: char| !it.is_ascii_digit()).unwrap_or(rule.len()));
-            let unit = UNITS.iter().position(|(_, names)| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim())));
+            let unit =
+                UNITS.iter().position(|(_, names)| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim())));
             let (Some(unit), Ok(count)) = (unit, count.parse()) else {
                 return Err(RetentionPolicyError::InvalidRule(rule.into()));
             };
@@ -101,7 +114,8 @@ impl FromStr for RetentionPolicy {
 
 impl fmt::Display for RetentionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rules = self.0.iter().zip(UNITS).filter_map(|(count, (_, names))| Some(format!("{}{}", (*count)?, names[0])));
+        let rules =
+            self.0.iter().zip(UNITS).filter_map(|(count, (_, names))| Some(format!("{}{}", (*count)?, names[0])));
         f.write_str(&rules.collect::<Vec<_>>().join(","))
     }
 }
@@ -145,7 +159,8 @@ impl RetentionPolicy {
         for (count, (unit, _)) in self.0.iter().zip(UNITS) {
             let Some(count) = count else { continue };
             let period = |backup: &Backup| unit.period(&backup.metadata.time.to_zoned(zone.clone()));
-            let periods = newest_first.chunk_by(|newer, older| period(newer).is_some_and(|own| period(older) == Some(own)));
+            let periods =
+                newest_first.chunk_by(|newer, older| period(newer).is_some_and(|own| period(older) == Some(own)));
 
             // As in restic, a rule that has too few periods also keeps the oldest backup.
             let candidates = periods.map(|backups| &backups[0]).chain(newest_first.last());
@@ -167,7 +182,7 @@ mod tests {
         let backup = |(number, time)| {
             let (vm, vm_uuid, job) = ("web".into(), "uuid".into(), Some("nightly".into()));
             let metadata = BackupMetadata { id: BackupId(number), vm, vm_uuid, job, time, quiesced: false };
-            Backup::new(metadata, rustic_core::Id::default(), 0, 0)
+            Backup::new(metadata, rustic_core::Id::default(), 0, 0, 0)
         };
         (0..).zip(times).map(backup).collect()
     }

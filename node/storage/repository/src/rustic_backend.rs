@@ -1,6 +1,6 @@
 //! Presents a [`Store`] to `rustic_core`, with the checks that it lacks.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use rustic_core::{
@@ -25,6 +25,7 @@ pub(crate) struct RusticBackend {
     /// The lock without which nothing is changed, if the operation needs one.
     pub(crate) lock: Option<Arc<LockValidity>>,
     pub(crate) cache: Option<PathBuf>,
+    pub(crate) skipped_index_files: Arc<BTreeSet<Id>>,
 }
 
 /// The path of a file in the repository.
@@ -62,7 +63,12 @@ impl RusticBackend {
                 Err(error) => Err(error),
             },
             FileType::Key => self.usable_keys(),
-            FileType::Index | FileType::Pack | FileType::Snapshot => list_files(&*self.store, kind),
+            FileType::Index => {
+                let mut files = list_files(&*self.store, kind)?;
+                files.retain(|(id, _)| !self.skipped_index_files.contains(id));
+                Ok(files)
+            }
+            FileType::Pack | FileType::Snapshot => list_files(&*self.store, kind),
         }
     }
 

@@ -104,7 +104,8 @@ fn find(settings: &[Setting], what: &'static str, names: &[&str]) -> Result<Opti
 }
 
 fn names_server(profile: &[Setting], server: &S3Location) -> bool {
-    let mut urls = profile.iter().filter(|setting| setting.name == "url").flat_map(|setting| Url::parse(&setting.value));
+    let mut urls =
+        profile.iter().filter(|setting| setting.name == "url").flat_map(|setting| Url::parse(&setting.value));
     urls.any(|url| url.origin() == server.endpoint.origin())
 }
 

@@ -84,6 +84,13 @@ pub enum StoreError {
     ReadOnly,
 }
 
+impl StoreError {
+    /// True if a file is lost or wrong, as opposed to unreachable.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Self::NotFound { .. } | Self::Damaged { .. })
+    }
+}
+
 /// The size of a file system and its free space, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Space {
@@ -111,6 +118,16 @@ pub(crate) trait Store: Send + Sync {
     /// `None`: it is unknown.
     fn space(&self) -> Result<Option<Space>, StoreError> {
         Ok(None)
+    }
+
+    /// Holds at least this many bytes of the file system, which others then cannot fill.
+    fn keep_reserve(&self, _bytes: u64) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Frees that space.
+    fn release_reserve(&self) -> Result<(), StoreError> {
+        Ok(())
     }
 
     /// Frees the space of interrupted writes, and of deleted files whose object lock has expired.

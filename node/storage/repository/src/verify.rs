@@ -3,26 +3,28 @@
 //! Deduplication would let every later backup rely on a damaged chunk, so damaged blobs leave the index. The next
 //! backup then sends the lost chunks that its disks still have, which also repairs the older backups that share them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 use rand::seq::IteratorRandom;
 use rayon::prelude::*;
-use rustic_core::{
-    FileType, Id,
-    repofile::{BlobType, IndexFile},
-};
+use rustic_core::{FileType, Id, repofile::BlobType};
 
 use crate::{
     blob_reader::BlobReader,
-    catalog::{Backup, BackupId},
+    catalog::{Backup, BackupId, Catalog},
+    chunk_map::{SEGMENT_BYTES, chunk_count},
     error::RepositoryError,
+    file_cache::FileCache,
     index_repair::unless_damaged,
-    layout::{self, BackupContents},
+    layout,
     lock::LockMode,
     repository::Repository,
     rustic_backend::{file_path, list_files, read_file},
     store::StoreError,
 };
+
+/// Stands for an index file that is missing. Nothing records its name.
+const INDEX_DIRECTORY: &str = "index/";
 
 /// The findings of [`Repository::verify`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -31,105 +33,190 @@ pub struct VerifyReport {
     pub packs_read: usize,
     /// The paths of the files that were found damaged or missing.
     pub damaged_files: Vec<String>,
-    /// The backups that cannot be restored whole, also from earlier damage.
+    /// Those of them that were replaced.
+    pub repaired_files: Vec<String>,
+    /// The backups that this version cannot restore whole, also from earlier damage.
     pub damaged_backups: Vec<BackupId>,
-    /// The backups whose layout this version does not know.
-    pub unchecked_backups: Vec<BackupId>,
 }
 
 impl Repository {
     /// Checks the index, the size of every pack, the content of `percent` of them, and that every backup is complete.
+    /// See also [`Self::check_key_files`]. Only the caller can know of a backup whose snapshot file is missing.
     ///
     /// # Errors
     /// [`RepositoryError::Locked`], or a failure of the storage. Damage is no error.
     pub fn verify(&self, percent: u8) -> Result<VerifyReport, RepositoryError> {
-        let (lock, mut report) = (self.lock(LockMode::Shared)?, VerifyReport::default());
-        let damaged = self.damaged_among(FileType::Index, self.file_ids(FileType::Index)?, &mut report)?;
+        let lock = self.lock(LockMode::Shared)?;
+        let mut report = VerifyReport::default();
+
+        let damaged = self.check_all(FileType::Index, &mut report)?;
         if !damaged.is_empty() {
             self.rebuild_index(&lock, &damaged)?;
+            report.repaired_files.extend(paths(FileType::Index, &damaged));
         }
-        let chosen = self.packs_to_read(percent)?;
-        report.packs_read = chosen.len();
-        let damaged = self.damaged_among(FileType::Pack, chosen, &mut report)?;
+
+        let damaged = self.check_packs(percent, &mut report)?;
         if !damaged.is_empty() {
             self.salvage_packs(&lock, &damaged)?;
         }
-        self.damaged_among(FileType::Snapshot, self.file_ids(FileType::Snapshot)?, &mut report)?;
-        self.check_backups(&mut report)?;
+
+        let damaged = self.check_all(FileType::Snapshot, &mut report)?;
+        self.rewrite_snapshots_from_cache(&damaged, &mut report)?;
+
+        // In this order, so that the index covers every backup in the catalog.
+        let catalog = self.check_catalog(&mut report)?;
+        report.damaged_backups = damaged_backups(&BlobReader::load(self)?, &catalog)?;
         if !report.damaged_backups.is_empty() {
             // An index file may be missing, or a pack may be readable again.
             self.rebuild_index(&lock, &BTreeSet::new())?;
-            self.check_backups(&mut report)?;
+            let still_damaged = damaged_backups(&BlobReader::load(self)?, &catalog)?;
+            if still_damaged != report.damaged_backups {
+                report.damaged_files.push(INDEX_DIRECTORY.into());
+                report.repaired_files.push(INDEX_DIRECTORY.into());
+            }
+            report.damaged_backups = still_damaged;
+        }
+        Ok(report)
+    }
+
+    /// Like [`Self::verify`], but takes no lock and repairs nothing. A backup that another cluster deletes meanwhile may
+    /// be reported as damaged.
+    ///
+    /// # Errors
+    /// A failure of the storage. Damage is no error.
+    pub fn verify_read_only(&self, percent: u8) -> Result<VerifyReport, RepositoryError> {
+        let mut report = VerifyReport::default();
+        let intact = self.without_index_files(self.check_all(FileType::Index, &mut report)?);
+        let damaged_packs = intact.check_packs(percent, &mut report)?;
+        let is_index_suspect = report.damaged_files.is_empty();
+        self.check_all(FileType::Snapshot, &mut report)?;
+
+        let catalog = self.check_catalog(&mut report)?;
+        let mut blobs = BlobReader::load(&intact)?;
+        blobs.damaged_packs = damaged_packs;
+        report.damaged_backups = damaged_backups(&blobs, &catalog)?;
+        if !report.damaged_backups.is_empty() {
+            // A restore would do the same.
+            blobs.recover(|_| true)?;
+            let still_damaged = damaged_backups(&blobs, &catalog)?;
+            if is_index_suspect && still_damaged != report.damaged_backups {
+                report.damaged_files.push(INDEX_DIRECTORY.into());
+            }
+            report.damaged_backups = still_damaged;
         }
         Ok(report)
     }
 
     /// The files that are wrong twice in a row: once might be a fault in transit. Only a pack counts as damaged if it
     /// is missing; the others come from a listing, and may have been deleted since.
-    fn damaged_among(
-        &self,
-        kind: FileType,
-        ids: BTreeSet<Id>,
-        report: &mut VerifyReport,
-    ) -> Result<BTreeSet<Id>, StoreError> {
+    pub(crate) fn damaged_among(&self, kind: FileType, ids: BTreeSet<Id>) -> Result<BTreeSet<Id>, StoreError> {
         let is_wrong = |id: &Id| match read_file(&*self.store, kind, id) {
             Err(StoreError::NotFound { .. }) if kind != FileType::Pack => Ok(false),
             read => unless_damaged(read).map(|data| data.is_none()),
         };
         let check = |id: Id| Ok((is_wrong(&id)? && is_wrong(&id)?).then_some(id));
-        let damaged: BTreeSet<Id> =
-            ids.into_par_iter().map(check).filter_map(Result::transpose).collect::<Result<_, StoreError>>()?;
-        report.damaged_files.extend(damaged.iter().map(|id| file_path(kind, id)));
+        ids.into_par_iter().map(check).filter_map(Result::transpose).collect()
+    }
+
+    /// Reads all files of a kind, and returns the damaged ones.
+    fn check_all(&self, kind: FileType, report: &mut VerifyReport) -> Result<BTreeSet<Id>, StoreError> {
+        let damaged = self.damaged_among(kind, self.file_ids(kind)?)?;
+        report.damaged_files.extend(paths(kind, &damaged));
         Ok(damaged)
     }
 
-    fn check_backups(&self, report: &mut VerifyReport) -> Result<(), RepositoryError> {
-        // In this order, so that the index covers every backup in the catalog.
-        let catalog = self.catalog()?;
-        let (blobs, mut complete) = (BlobReader::load(self)?, HashSet::new());
-        (report.damaged_backups, report.unchecked_backups) = Default::default();
-        for backup in &catalog.backups {
-            match is_complete(&blobs, backup, &mut complete) {
-                Ok(true) => {}
-                Err(RepositoryError::UnknownLayout(_)) => report.unchecked_backups.push(backup.metadata.id),
-                Err(error) if !error.is_damage() => return Err(error),
-                Ok(false) | Err(_) => report.damaged_backups.push(backup.metadata.id),
+    /// Reads a random sample of the indexed packs, and those that need reading anyway. Returns the damaged ones.
+    fn check_packs(&self, percent: u8, report: &mut VerifyReport) -> Result<BTreeSet<Id>, RepositoryError> {
+        let indexed = self.indexed_packs(|pack| (u64::from(pack.pack_size()), pack.blob_type()))?;
+        let stored: HashMap<Id, u64> = list_files(&*self.store, FileType::Pack)?.into_iter().collect();
+        let sample = (indexed.len() * usize::from(percent)).div_ceil(100);
+        let mut chosen = BTreeSet::from_iter(indexed.keys().copied().choose_multiple(&mut rand::thread_rng(), sample));
+        for (id, (size, kind)) in &indexed {
+            // Trees are small, and a backup is lost with any of them.
+            if stored.get(id) != Some(size) || *kind == BlobType::Tree {
+                chosen.insert(*id);
             }
+        }
+
+        report.packs_read = chosen.len();
+        let damaged = self.damaged_among(FileType::Pack, chosen)?;
+        report.damaged_files.extend(paths(FileType::Pack, &damaged));
+        Ok(damaged)
+    }
+
+    /// The catalog. A snapshot file that matches its name may still be one that cannot be decoded.
+    fn check_catalog(&self, report: &mut VerifyReport) -> Result<Catalog, RepositoryError> {
+        let catalog = self.catalog()?;
+        for path in &catalog.damaged_files {
+            if !report.damaged_files.contains(path) {
+                report.damaged_files.push(path.clone());
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// This host would go on listing such a backup from its own copy, which a new cluster does not have.
+    fn rewrite_snapshots_from_cache(
+        &self,
+        damaged: &BTreeSet<Id>,
+        report: &mut VerifyReport,
+    ) -> Result<(), RepositoryError> {
+        let Some(cache) = FileCache::of(self.cache.as_deref(), FileType::Snapshot) else { return Ok(()) };
+        for copy in damaged.iter().filter_map(|id| cache.get(id)) {
+            let id = self.write_file(FileType::Snapshot, &copy)?;
+            report.repaired_files.push(file_path(FileType::Snapshot, &id));
         }
         Ok(())
     }
-
-    /// A random sample of the indexed packs, and those that need reading anyway.
-    fn packs_to_read(&self, percent: u8) -> Result<BTreeSet<Id>, RepositoryError> {
-        let mut indexed = BTreeMap::new();
-        for file in self.rustic(None)?.stream_files::<IndexFile>()? {
-            indexed
-                .extend(file?.1.packs.iter().map(|pack| (*pack.id, (u64::from(pack.pack_size()), pack.blob_type()))));
-        }
-        let stored: HashMap<Id, u64> = list_files(&*self.store, FileType::Pack)?.into_iter().collect();
-        let sample = (indexed.len() * usize::from(percent)).div_ceil(100);
-        let mut chosen = BTreeSet::from_iter(indexed.keys().choose_multiple(&mut rand::thread_rng(), sample));
-        // Trees are small, and a backup is lost with any of them.
-        let is_suspect = |id: &Id, size: &u64, kind| stored.get(id) != Some(size) || kind == BlobType::Tree;
-        chosen.extend(indexed.iter().filter(|(id, (size, kind))| is_suspect(id, size, *kind)).map(|(id, _)| id));
-        Ok(chosen.into_iter().copied().collect())
-    }
 }
 
-/// True if the index has all of the backup's blobs. `complete` has the segments for which that is known.
-fn is_complete(blobs: &BlobReader, backup: &Backup, complete: &mut HashSet<Id>) -> Result<bool, RepositoryError> {
-    let is_indexed = |id: &Id| blobs.find(BlobType::Data, *id).is_some();
-    let contents = BackupContents::load(blobs, *backup.snapshot.tree)?;
+fn paths(kind: FileType, ids: &BTreeSet<Id>) -> impl Iterator<Item = String> {
+    ids.iter().map(move |id| file_path(kind, id))
+}
+
+fn damaged_backups(blobs: &BlobReader, catalog: &Catalog) -> Result<Vec<BackupId>, RepositoryError> {
+    let mut complete_segments = HashMap::new();
+    let mut damaged = Vec::new();
+    for backup in &catalog.backups {
+        match is_complete(blobs, backup, &mut complete_segments) {
+            Ok(true) => {}
+            Ok(false) | Err(RepositoryError::UnknownLayout(_)) => damaged.push(backup.metadata.id),
+            Err(error) if error.is_damage() => damaged.push(backup.metadata.id),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(damaged)
+}
+
+/// True if the backup lists every chunk of its disks, and the repository has them all. `complete_segments` has the
+/// number of chunks in each segment for which the latter is known.
+fn is_complete(
+    blobs: &BlobReader,
+    backup: &Backup,
+    complete_segments: &mut HashMap<Id, usize>,
+) -> Result<bool, RepositoryError> {
+    let is_stored = |id: &Id| blobs.find(BlobType::Data, *id).is_some();
+    let contents = backup.contents(blobs)?;
     for disk in contents.disks.values() {
-        for batch in disk.segment_trees(blobs)?.chunks(layout::SEGMENTS_PER_READ) {
-            let unknown: Vec<Id> = batch.iter().copied().filter(|tree| !complete.contains(tree)).collect();
+        let trees = disk.segment_trees(blobs)?;
+        for batch in trees.chunks(layout::SEGMENTS_PER_READ) {
+            let unknown: Vec<Id> = batch.iter().copied().filter(|tree| !complete_segments.contains_key(tree)).collect();
             for (tree, json) in blobs.read(BlobType::Tree, unknown)? {
-                if !layout::parse_segment(&json)?.iter().all(is_indexed) {
+                let segment = layout::parse_segment(&json)?;
+                if !segment.iter().all(is_stored) {
                     return Ok(false);
                 }
-                complete.insert(tree);
+                complete_segments.insert(tree, segment.len());
+            }
+        }
+
+        // `restic repair snapshots` drops lost chunks from their segment, which is then valid but too short.
+        for (number, tree) in (0..).zip(&trees) {
+            let bytes = SEGMENT_BYTES.min(disk.size - number * SEGMENT_BYTES);
+            if complete_segments.get(tree) != Some(&chunk_count(bytes)) {
+                return Ok(false);
             }
         }
     }
-    Ok(contents.files.values().all(|(id, _)| is_indexed(id)))
+    Ok(contents.files.values().all(|(id, _)| is_stored(id)))
 }

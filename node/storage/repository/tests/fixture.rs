@@ -44,6 +44,16 @@ impl Vault {
         self.directory.path().join("vault")
     }
 
+    /// The repository as a host sees it that has never read it.
+    pub(crate) fn uncached(&self) -> Repository {
+        Repository::open(&in_directory(&self.root()), self.repository.key()).unwrap()
+    }
+
+    /// The path of a file as reports give it.
+    pub(crate) fn relative(&self, file: &Path) -> String {
+        file.strip_prefix(self.root()).unwrap().to_str().unwrap().to_owned()
+    }
+
     /// The files below a directory of the repository, the largest first.
     pub(crate) fn files(&self, directory: &str) -> Vec<PathBuf> {
         let (mut files, mut unread) = (Vec::new(), vec![self.root().join(directory)]);
@@ -93,6 +103,14 @@ impl Vault {
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
         );
     }
+}
+
+/// The path of a program that `deploy/tool` installs.
+pub(crate) fn tool(name: &str) -> String {
+    let installer =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/tool")).arg(name).output().unwrap();
+    assert!(installer.status.success(), "{}", String::from_utf8_lossy(&installer.stderr));
+    String::from_utf8(installer.stdout).unwrap().trim().to_owned()
 }
 
 pub(crate) fn in_directory(path: &Path) -> StoreOptions {

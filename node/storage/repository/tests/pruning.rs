@@ -77,9 +77,10 @@ fn next_prune_brings_back_packs_that_a_late_one_removed() {
     fs::rename(&snapshot, &aside).unwrap();
     vault.repository.prune(DELETION_DELAY).unwrap();
     fs::rename(&aside, &snapshot).unwrap();
-    assert!(restore(&vault.repository, &backup).unwrap_err().is_damage());
+    assert_eq!(vault.repository.verify_read_only(0).unwrap().damaged_files, ["index/"]);
 
     vault.repository.prune(Duration::ZERO).unwrap();
+    assert_eq!(vault.repository.verify_read_only(0).unwrap().damaged_files, [""; 0]);
     assert_restores(&vault.repository, &backup, &disk);
 }
 

@@ -31,12 +31,9 @@ impl Minio {
     }
 
     fn start_with(tls: Option<&CertifiedKey<KeyPair>>) -> Self {
-        let installer =
-            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/tool")).arg("minio").output().unwrap();
-        assert!(installer.status.success(), "{}", String::from_utf8_lossy(&installer.stderr));
         let data = tempfile::tempdir().unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let mut server = Command::new(String::from_utf8(installer.stdout).unwrap().trim());
+        let mut server = Command::new(tool("minio"));
         server.args(["server", "--quiet", "--address", &address]).arg(data.path().join("data")).stdout(Stdio::null());
         server.env_clear().env("HOME", data.path()).env("MINIO_BROWSER", "off").env("MINIO_UPDATE", "off");
         server.env("MINIO_ROOT_USER", KEY_ID).env("MINIO_ROOT_PASSWORD", SECRET);

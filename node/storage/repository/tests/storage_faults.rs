@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-use pollux_repository::{RepositoryError, StoreError};
+use pollux_repository::{CHUNK_BYTES, DELETION_DELAY, RepositoryError, StoreError};
 
 use crate::fixture::*;
 
@@ -79,4 +79,33 @@ fn nothing_is_written_to_the_mount_point_of_a_lost_share() {
     assert!(matches!(commit(writer), Err(RepositoryError::Store(StoreError::Unmounted(_)))));
     assert!(matches!(vault.repository.catalog(), Err(RepositoryError::Store(StoreError::Unmounted(_)))));
     assert_eq!(fs::read_dir(vault.root()).unwrap().count(), 0);
+}
+
+#[test]
+fn reserve_lets_a_prune_run_without_a_free_byte() {
+    let (vault, _mount) = vault_on_tmpfs("size=8m");
+    let disk = random(1, 2 * CHUNK);
+    let kept = vault.back_up(&disk, None, &[]);
+    let deleted = vault.back_up(&random(2, 6 * CHUNK), None, &[]);
+    let fill = || vault.run("! cat /dev/zero >> vault/other");
+
+    // Negative control.
+    let reserve = vault.root().join("pollux-reserve");
+    let reserve_bytes = fs::metadata(&reserve).unwrap().len();
+    fs::remove_file(&reserve).unwrap();
+    fill();
+    assert!(matches!(vault.repository.prune_now(), Err(RepositoryError::Store(StoreError::Full))));
+
+    vault.run(&format!("truncate -s -{reserve_bytes} vault/other"));
+    vault.repository.prune(DELETION_DELAY).unwrap();
+    fill();
+    vault.repository.delete_backups(&[deleted.metadata.id]).unwrap();
+    let delayed = vault.repository.prune(DELETION_DELAY).unwrap();
+    assert!(delayed.pending_bytes >= 6 * CHUNK_BYTES, "{delayed:?}");
+
+    fill();
+    let immediate = vault.repository.prune_now().unwrap();
+    assert!(immediate.deleted_bytes >= 6 * CHUNK_BYTES && immediate.pending_bytes == 0, "{immediate:?}");
+    assert_restores(&vault.repository, &kept, &disk);
+    vault.back_up(&random(3, 4 * CHUNK), None, &[]);
 }

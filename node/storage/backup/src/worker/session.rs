@@ -215,6 +215,8 @@ impl From<RepositoryError> for WorkerError {
             Repo::Store(Store::Full) => Kind::Full,
             Repo::Store(Store::NotFound { .. } | Store::Damaged { .. })
             | Repo::ConfigMissing
+            | Repo::ConfigDamaged
+            | Repo::UnknownLayout(_)
             | Repo::MissingBlob(_)
             | Repo::Incomplete { .. }
             | Repo::Inconsistent(_) => Kind::Damaged,
@@ -222,7 +224,6 @@ impl From<RepositoryError> for WorkerError {
                 Store::NoCredentials | Store::NotS3 | Store::InvalidCaFile | Store::NoObjectLock(_) | Store::ReadOnly,
             )
             | Repo::UnsupportedVersion(_)
-            | Repo::UnknownLayout(_)
             | Repo::NoSuchDisk(_)
             | Repo::InvalidDisk { .. }
             | Repo::DefinitionTooLarge { .. }

@@ -16,8 +16,9 @@ use std::{
     time::Duration,
 };
 
+use rand::RngCore as _;
 use rustix::{
-    fs::{Advice, fadvise, statvfs},
+    fs::{Advice, Mode, OFlags, fadvise, statvfs},
     io::Errno,
 };
 
@@ -28,6 +29,9 @@ const TEMPORARY: &str = "tmp";
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The start of their names. A share may have had a `tmp` with other files before it became a repository.
 const TEMPORARY_PREFIX: &str = ".pollux-";
+/// The file that holds space for pruning, and the steps in which it grows, in bytes.
+const RESERVE: &str = "pollux-reserve";
+const RESERVE_STEP_BYTES: usize = 256 << 10;
 
 pub(super) struct DirectoryStore {
     root: PathBuf,
@@ -135,6 +139,17 @@ impl Store for DirectoryStore {
         Ok((total > 0).then_some(Space { total, free }))
     }
 
+    fn keep_reserve(&self, bytes: u64) -> Result<(), StoreError> {
+        let pending = PendingOperation::begin();
+        self.check_mounted()?;
+        let path = self.root.join(RESERVE);
+        grow_reserve(&path, bytes, &pending).map_err(|error| io_error(&path, error))
+    }
+
+    fn release_reserve(&self) -> Result<(), StoreError> {
+        self.delete(RESERVE)
+    }
+
     fn collect_garbage(&self) -> Result<(), StoreError> {
         let (directory, pending) = (self.root.join(TEMPORARY), PendingOperation::begin());
         for (file, meta) in files_below(&directory, 0, &pending).map_err(|error| io_error(&directory, error))? {
@@ -146,6 +161,21 @@ impl Store for DirectoryStore {
         }
         Ok(())
     }
+}
+
+/// Writes in place, so that a full file system leaves as much of the reserve as fits.
+fn grow_reserve(path: &Path, bytes: u64, pending: &PendingOperation) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?);
+    let mut step = vec![0; RESERVE_STEP_BYTES];
+    for offset in (file.metadata()?.len()..bytes).step_by(RESERVE_STEP_BYTES) {
+        // Zeros would take no space on a file system that compresses.
+        rand::thread_rng().fill_bytes(&mut step);
+        file.write_all_at(&step, offset)?;
+        file.sync_data()?;
+        pending.note_progress();
+    }
+    Ok(())
 }
 
 fn read_file(path: &Path, range: Option<Range<u64>>) -> io::Result<Vec<u8>> {
