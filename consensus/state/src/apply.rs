@@ -6,6 +6,8 @@
 
 mod access;
 mod affinity;
+mod backup_inventory;
+mod backup_job_upkeep;
 mod backup_settings;
 mod backup_tasks;
 mod balancing;

@@ -1,6 +1,7 @@
 //! Backup repositories, jobs and tasks (ADR 0054).
 //!
-//! The repository is the catalog of backups. The log has only the tasks that are under way, and the latest results.
+//! The repository is the catalog of backups. The log has the tasks that are under way, the latest results, and an
+//! inventory by which the cluster notices a backup that has vanished (ADR 0064).
 //!
 //! ```text
 //!   QueueBackupTask, BeginBackupRun          ClaimBackupTask           EndBackupTask
@@ -9,8 +10,12 @@
 //!                                                              '---' ClaimBackupTask, after an interruption
 //! ```
 
-use alloc::{collections::BTreeSet, string::String, vec::Vec};
-use core::mem::discriminant;
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec::Vec,
+};
+use core::mem::{Discriminant, discriminant};
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +23,7 @@ use crate::{
     UnixMs,
     collections::{Indexed, IndexedTable, Table},
     id::{NodeId, Owner, VmId},
+    limits::BACKUP_CLOCK_SKEW_MS_MAX,
 };
 
 /// Identifies a repository in this cluster.
@@ -64,6 +70,27 @@ pub struct BackupRepository {
     pub added: UnixMs,
     /// The time until which its objects are known to be locked.
     pub locked_until: Option<UnixMs>,
+    /// The backups that it must have. Empty if it is read-only, since another cluster may delete them.
+    #[serde(default, skip_serializing_if = "BackupInventory::is_unused")]
+    pub inventory: BackupInventory,
+}
+
+/// The backups that the cluster has made or found in a repository, and has not deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupInventory {
+    /// The backups, by their IDs.
+    pub backups: Table<u64, RecordedBackup>,
+    /// Rises whenever backups are forgotten. A listing from before that may have some that are deleted by now.
+    pub version: u64,
+}
+
+/// The facts by which a user recognizes a backup that is gone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedBackup {
+    /// The VM's name at that time.
+    pub vm: String,
+    /// The moment that its disks show.
+    pub time: UnixMs,
 }
 
 /// The settings of a repository.
@@ -96,6 +123,12 @@ pub struct BackupJob {
     pub settings: BackupJobSettings,
     /// The due time of its last run, or a later change of its schedule. Only a later run is accepted.
     pub last_due: UnixMs,
+    /// The latest values that `last_due` had before, oldest first. It returns to one if a wrong clock has set it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_dues: Vec<UnixMs>,
+    /// The VMs that it names and that were deleted, with their last names. A VM that takes such a name joins the job.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deleted_vms: BTreeMap<VmId, String>,
 }
 
 /// The settings of a job. The daemon, which has the parsers, checks the texts.
@@ -186,6 +219,8 @@ pub enum BackupWork {
     },
     /// Free the space of deleted backups.
     Prune,
+    /// The same, without the delay that protects running restores.
+    PruneNow,
     /// Look for damage.
     Verify {
         /// The share of the data that is read.
@@ -206,6 +241,9 @@ pub enum BackupTaskResult {
         used_bytes: u64,
         /// The data that was deleted, in bytes.
         deleted_bytes: u64,
+        /// The data that a later prune deletes, in bytes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pending_bytes: Option<u64>,
     },
     /// It has failed.
     Failed {
@@ -276,11 +314,41 @@ impl VmSelection {
     }
 }
 
+impl BackupInventory {
+    /// True if it has never had a backup.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.backups.is_empty() && self.version == 0
+    }
+}
+
+impl BackupJob {
+    /// True if its last run is so far after `now` that one of the two comes from a wrong clock.
+    #[must_use]
+    pub const fn is_ahead_of(&self, now: UnixMs) -> bool {
+        self.last_due > now.saturating_add(BACKUP_CLOCK_SKEW_MS_MAX)
+    }
+}
+
+impl BackupWork {
+    /// True if it needs the repository for itself.
+    #[must_use]
+    pub const fn is_prune(&self) -> bool {
+        matches!(self, Self::Prune | Self::PruneNow)
+    }
+
+    /// Its kind, in which the two ways to prune do not differ.
+    #[must_use]
+    pub fn kind(&self) -> Discriminant<Self> {
+        if self.is_prune() { discriminant(&Self::Prune) } else { discriminant(self) }
+    }
+}
+
 impl BackupTask {
     /// True if both do the same kind of work for the same VM, repository and job.
     #[must_use]
     pub fn is_same_series(&self, other: &Self) -> bool {
-        let series = |task: &Self| (task.repository, task.vm, task.job, discriminant(&task.work));
+        let series = |task: &Self| (task.repository, task.vm, task.job, task.work.kind());
         series(self) == series(other)
     }
 
@@ -327,6 +395,12 @@ impl Backups {
     #[must_use]
     pub fn repository_name(&self, id: RepositoryId) -> &str {
         self.repositories.get(&id).map_or("a removed repository", |it| &it.name)
+    }
+
+    /// The number of backups in all inventories.
+    #[must_use]
+    pub fn recorded_backups(&self) -> usize {
+        self.repositories.values().map(|repository| repository.inventory.backups.len()).sum()
     }
 
     /// The job with this name.

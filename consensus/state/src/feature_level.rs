@@ -111,6 +111,10 @@ pub const IMAGES_SINCE: u32 = 7;
 /// Roles with limits, single sign-on, and sessions that all nodes accept.
 pub const TEAMS_SINCE: u32 = 7;
 
+/// The level from which the log lists each repository's backups, and jobs recover from a wrong clock and notice deleted
+/// VMs. Also that of immediate prunes, and of verifying read-only repositories.
+pub const BACKUP_INVENTORY_SINCE: u32 = 8;
+
 impl Command {
     /// The cluster level that this entry needs.
     #[must_use]
@@ -124,8 +128,8 @@ impl Command {
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
-            Self::Backup(_)
-            | Self::RecycleBin(_)
+            Self::Backup(command) => command.level(),
+            Self::RecycleBin(_)
             | Self::Volume(VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. }) => BACKUPS_SINCE,
             Self::Notify(_)
             | Self::ChangeSettings { .. }

@@ -220,6 +220,15 @@ pub const REPOSITORY_TIMEOUT_MS: core::ops::RangeInclusive<u64> = 2_000..=3_600_
 pub const OBJECT_LOCK_MS: core::ops::RangeInclusive<u64> = 3_600_000..=3_660 * 86_400_000;
 /// Tasks that use one repository at the same time.
 pub const REPOSITORY_TASKS_MAX: usize = 32;
+/// Backups in the inventories of all repositories. At the limit, a new backup replaces the oldest of its repository.
+pub const INVENTORY_BACKUPS_MAX: usize = 32 * VMS_MAX;
+/// Deleted VMs whose names a backup job remembers.
+pub const BACKUP_JOB_DELETED_VMS_MAX: usize = 256;
+/// Due times before its last one that a backup job remembers.
+pub const BACKUP_JOB_EARLIER_DUES_MAX: usize = 8;
+/// The time by which a job's last run may be ahead of the leader's clock, in milliseconds. Below that, a new leader
+/// whose clock is behind waits, rather than repeat the run.
+pub const BACKUP_CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// Backup jobs.
 pub const BACKUP_JOBS_MAX: usize = 64;
 /// VMs that a backup job names.

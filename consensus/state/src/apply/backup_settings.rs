@@ -1,15 +1,17 @@
 //! Adds, changes and removes repositories and backup jobs.
 
-use alloc::{format, string::String};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     annotations::Annotations,
     backup::{
-        BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId, RepositorySettings,
-        VmSelection,
+        BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId,
+        RepositorySettings, VmSelection,
     },
+    collections::Table,
     command::{ApplyOutcome, BackupCommand, Refusal},
+    feature_level::BACKUP_INVENTORY_SINCE,
     limits::{
         BACKUP_JOB_VMS_MAX, BACKUP_JOBS_MAX, BACKUP_OVERDUE_MS, BACKUP_SETTING_MAX, OBJECT_LOCK_MS, POOL_PATH_MAX,
         PROOF_TIMEOUT_MS, REPOSITORIES_MAX, REPOSITORY_TIMEOUT_MS,
@@ -46,6 +48,11 @@ impl LogEntryApplier<'_> {
             BackupCommand::RestoreVm { spec, home, desired, original } => {
                 self.restore_vm(spec, *home, *desired, *original)
             }
+            BackupCommand::AdoptBackups { repository, expect, backups } => {
+                self.adopt_backups(*repository, *expect, backups)
+            }
+            BackupCommand::ForgetBackups { repository, backups } => self.forget_backups(*repository, backups),
+            BackupCommand::RewindBackupJob { job, expect } => self.rewind_backup_job(*job, *expect),
         }
     }
 
@@ -81,9 +88,9 @@ impl LogEntryApplier<'_> {
         backups.last_id += 1;
         let (id, added, settings) = (RepositoryId(backups.last_id), self.proposal.at, settings.clone());
         let text = format!("repository {name} was added: {}", settings.location);
-        backups
-            .repositories
-            .insert(id, BackupRepository { id, name: name.into(), settings, added, locked_until: None });
+        let inventory = BackupInventory::default();
+        let repository = BackupRepository { id, name: name.into(), settings, added, locked_until: None, inventory };
+        backups.repositories.insert(id, repository);
         self.done_with_event(text)
     }
 
@@ -103,8 +110,18 @@ impl LogEntryApplier<'_> {
             self.remove_backup_tasks(|task| task.repository == id && task.succeeded().is_none());
         }
         let old = self.repository(id)?;
-        let locked_until = old.locked_until.filter(|_| old.settings.location == settings.location);
-        let new = BackupRepository { settings: settings.clone(), locked_until, ..old.clone() };
+        let mut new = BackupRepository { settings: settings.clone(), ..old.clone() };
+
+        // Objects that were written under another period, or by another cluster, may have shorter locks.
+        let may_have_shorter_locks = self.state.level >= BACKUP_INVENTORY_SINCE
+            && (old.settings.object_lock_ms != settings.object_lock_ms || old.settings.read_only != settings.read_only);
+        if may_have_shorter_locks || old.settings.location != settings.location {
+            new.locked_until = None;
+        }
+        if settings.read_only {
+            new.inventory.backups = Table::default();
+        }
+
         let text = format!("repository {} was changed", new.name);
         self.state.backups.repositories.insert(id, new);
         self.done_with_event(text)
@@ -162,17 +179,31 @@ impl LogEntryApplier<'_> {
         }
         backups.last_id += 1;
         let (id, last_due) = (BackupJobId(backups.last_id), self.proposal.at);
-        backups.jobs.insert(id, BackupJob { id, name: name.into(), settings: settings.clone(), last_due });
+        let job = BackupJob {
+            id,
+            name: name.into(),
+            settings: settings.clone(),
+            last_due,
+            earlier_dues: Vec::new(),
+            deleted_vms: BTreeMap::new(),
+        };
+        backups.jobs.insert(id, job);
         self.done_with_event(format!("backup job {name} was created"))
     }
 
     fn change_backup_job(&mut self, id: BackupJobId, settings: &BackupJobSettings) -> ApplyResult {
         let old = self.backup_job(id)?;
         self.check_backup_job(settings)?;
-        // A new schedule has missed no run. This also recovers from a run that a wrong clock put into the future.
-        let timing = |it: &BackupJobSettings| (it.schedule.clone(), it.zone.clone(), it.paused);
-        let last_due = if timing(&old.settings) == timing(settings) { old.last_due } else { self.proposal.at };
-        let new = BackupJob { settings: settings.clone(), last_due, ..old.clone() };
+        let mut new = BackupJob { settings: settings.clone(), ..old.clone() };
+
+        // A new schedule has missed no run.
+        let timing = |settings: &BackupJobSettings| (settings.schedule.clone(), settings.zone.clone(), settings.paused);
+        if timing(&old.settings) != timing(settings) {
+            new.last_due = self.proposal.at;
+            new.earlier_dues.clear();
+        }
+        new.deleted_vms.retain(|vm, _| matches!(&settings.vms, VmSelection::Only(vms) if vms.contains(vm)));
+
         let text = format!("backup job {} was changed", new.name);
         self.state.backups.jobs.insert(id, new);
         self.remove_backup_tasks(|task| {

@@ -7,6 +7,7 @@ use crate::{
     ClusterState, UnixMs,
     backup::{BackupJobId, BackupTask, BackupTaskId, BackupTaskResult, BackupTaskTerm, BackupWork, RepositoryId},
     command::{ApplyOutcome, Refusal},
+    feature_level::BACKUP_INVENTORY_SINCE,
     id::{Incarnation, NodeId, Owner, VmId},
     limits::{BACKUP_ATTEMPTS_MAX, BACKUP_TASKS_MAX, NAME_MAX, REPOSITORY_TASKS_MAX},
     text_sanitizing::{clip, sanitize},
@@ -57,13 +58,13 @@ impl ClusterState {
             }
             if other.repository == task.repository {
                 in_repository += 1;
-                if other.work == BackupWork::Prune {
+                if other.work.is_prune() {
                     return Some("the repository is being pruned");
                 }
             }
         }
         // A prune has no priority: behind one long backup it would hold up all the others.
-        let limit = if task.work == BackupWork::Prune { 1 } else { REPOSITORY_TASKS_MAX };
+        let limit = if task.work.is_prune() { 1 } else { REPOSITORY_TASKS_MAX };
         (in_repository >= limit).then_some("the repository is busy")
     }
 
@@ -76,7 +77,7 @@ impl ClusterState {
         match task.work {
             BackupWork::Backup { .. } => format!("the backup{vm} to {repository}"),
             BackupWork::Prove { backup, .. } => format!("the restore test of backup {:08x}{vm}", backup >> 32),
-            BackupWork::Prune => format!("the pruning of repository {repository}"),
+            BackupWork::Prune | BackupWork::PruneNow => format!("the pruning of repository {repository}"),
             BackupWork::Verify { .. } => format!("the verification of repository {repository}"),
         }
     }
@@ -84,13 +85,14 @@ impl ClusterState {
 
 impl LogEntryApplier<'_> {
     pub(super) fn begin_backup_run(&mut self, id: BackupJobId, due: Option<UnixMs>) -> ApplyResult {
-        let job = self.backup_job(id)?.clone();
+        let mut job = self.backup_job(id)?.clone();
         if due.is_some_and(|due| job.settings.paused || (self.rules.one_run_per_due_time && due <= job.last_due)) {
             return Err(Refusal::backup(format!(
                 "this run of backup job {} has begun, or the job is paused",
                 job.name
             )));
         }
+        self.state.add_replacements(&mut job);
         let is_pending = |vm: &Vm| {
             let mut tasks = self.state.backups.tasks_of(Some(vm.id));
             tasks.any(|task| task.job == Some(id) && task.is_backup() && task.ended.is_none())
@@ -102,11 +104,12 @@ impl LogEntryApplier<'_> {
         for vm in &vms {
             self.insert_backup_task(job.settings.repository, Some(*vm), Some(id), work.clone());
         }
-        if let Some((job, due)) = self.state.backups.jobs.get_mut(&id).zip(due) {
-            job.last_due = due;
+        if let Some(due) = due {
+            self.advance_schedule(&mut job, due);
         }
         let count = if vms.len() == 1 { "1 VM".into() } else { format!("{} VMs", vms.len()) };
         self.event(EventSubject::default(), format!("backup job {} has begun, for {count}", job.name));
+        self.state.backups.jobs.insert(id, job);
         Ok(ApplyOutcome::Done)
     }
 
@@ -122,9 +125,17 @@ impl LogEntryApplier<'_> {
             BackupWork::Backup { .. } if vm.is_none() => return Err(Refusal::invalid("vm", "a backup needs one")),
             BackupWork::Verify { percent: 101.. } => return Err(Refusal::invalid("percent", "give 0 to 100")),
             BackupWork::Backup { proof: Some(proof), .. } | BackupWork::Prove { proof, .. } => check_proof(proof)?,
-            BackupWork::Backup { proof: None, .. } | BackupWork::Prune | BackupWork::Verify { .. } => {}
+            BackupWork::Backup { proof: None, .. }
+            | BackupWork::Prune
+            | BackupWork::PruneNow
+            | BackupWork::Verify { .. } => {}
         }
-        if matches!(work, BackupWork::Prove { .. }) {
+        let only_reads = match work {
+            BackupWork::Prove { .. } => true,
+            BackupWork::Verify { .. } => self.state.level >= BACKUP_INVENTORY_SINCE,
+            BackupWork::Backup { .. } | BackupWork::Prune | BackupWork::PruneNow => false,
+        };
+        if only_reads {
             self.repository(repository)?;
         } else {
             self.writable_repository(repository)?;
@@ -214,6 +225,7 @@ impl LogEntryApplier<'_> {
             {
                 repository.locked_until = report.locked_until;
             }
+            self.record_backup(&task)?;
             self.queue_proof(&task, report.backup);
         }
         Ok(ApplyOutcome::Done)

@@ -131,6 +131,7 @@ impl LogEntryApplier<'_> {
                 && vms.len() < BACKUP_JOB_VMS_MAX
             {
                 vms.insert(id);
+                job.deleted_vms.retain(|vm, _| Some(*vm) != deleted);
                 self.state.backups.jobs.insert(job.id, job);
             }
         }

@@ -105,10 +105,12 @@ impl LogEntryApplier<'_> {
             let reason = format!("it is not stopped; run `pollux vm stop {}` first", vm.spec.name);
             return Err(Refusal::wrong_phase(vm, reason));
         }
-        let text = format!("VM {} was deleted", vm.spec.name);
+        let name = vm.spec.name.clone();
+        let text = format!("VM {name} was deleted");
         self.assign_disks(id, None);
         self.state.vms.remove(&id);
         self.remove_backup_tasks_of(id);
+        self.note_deleted_vm_in_jobs(id, &name);
         self.event(EventSubject::vm(id), text);
         Ok(ApplyOutcome::Done)
     }

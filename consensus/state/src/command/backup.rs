@@ -8,8 +8,10 @@ use strum::VariantNames;
 use crate::{
     UnixMs,
     backup::{
-        BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RepositoryId, RepositorySettings,
+        BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RecordedBackup, RepositoryId,
+        RepositorySettings,
     },
+    feature_level::{BACKUP_INVENTORY_SINCE, BACKUPS_SINCE},
     id::{Generation, Incarnation, NodeId, PoolId, VmId, VolumeId},
     vm::{DesiredVmState, VmSpec},
     volume_restore::VolumeRestore,
@@ -133,4 +135,43 @@ pub enum BackupCommand {
         /// The VM that was backed up. If that is deleted, the jobs that name it get the new one, too.
         original: Option<VmId>,
     },
+    /// Add backups that `by` has found in a repository to its inventory.
+    AdoptBackups {
+        /// The repository.
+        repository: RepositoryId,
+        /// The version that the inventory had before the repository was listed.
+        expect: u64,
+        /// The backups, with their IDs.
+        backups: Vec<(u64, RecordedBackup)>,
+    },
+    /// Remove backups from a repository's inventory, because they are being deleted or are given up.
+    ForgetBackups {
+        /// The repository.
+        repository: RepositoryId,
+        /// The IDs of the backups.
+        backups: Vec<u64>,
+    },
+    /// Set back the schedule of a job whose last run is in the future by the clock of `by`.
+    RewindBackupJob {
+        /// The job.
+        job: BackupJobId,
+        /// The due time of that run.
+        expect: UnixMs,
+    },
+}
+
+impl BackupCommand {
+    /// The cluster level that this entry needs.
+    #[must_use]
+    pub const fn level(&self) -> u32 {
+        let is_new = matches!(
+            self,
+            Self::AdoptBackups { .. }
+                | Self::ForgetBackups { .. }
+                | Self::RewindBackupJob { .. }
+                | Self::QueueBackupTask { work: BackupWork::PruneNow, .. }
+                | Self::EndBackupTask { result: BackupTaskResult::Pruned { pending_bytes: Some(_), .. }, .. }
+        );
+        if is_new { BACKUP_INVENTORY_SINCE } else { BACKUPS_SINCE }
+    }
 }

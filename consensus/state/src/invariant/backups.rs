@@ -22,6 +22,8 @@ impl ClusterState {
             let is_writable =
                 self.backups.repositories.get(&job.settings.repository).is_some_and(|it| !it.settings.read_only);
             require(is_writable, "a backup job has a writable repository", || job.name.clone())?;
+            let is_ordered = job.earlier_dues.iter().chain([&job.last_due]).is_sorted();
+            require(is_ordered, "a backup job's due times rise", || job.name.clone())?;
         }
         for (volume, restore) in self.restoring_volumes() {
             let name = || volume.name.clone();
@@ -66,7 +68,7 @@ pub(super) fn check_backups(
         let is_running = |task: &&BackupTask| after.is_backup_task_running(task);
         let Some(task) = after.backups.tasks.get(task).filter(is_running) else { return Ok(()) };
         let conflicts = |other: &BackupTask| {
-            let is_prune = |it: &BackupTask| it.work == crate::backup::BackupWork::Prune;
+            let is_prune = |task: &BackupTask| task.work.is_prune();
             (other.repository == task.repository && (is_prune(other) || is_prune(task)))
                 || (other.vm == task.vm && other.is_backup() && task.is_backup())
         };

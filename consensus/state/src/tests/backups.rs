@@ -5,9 +5,10 @@ use crate::{
     BackupCommand,
     backup::{
         BackupJobId, BackupJobSettings, BackupReport, BackupTask, BackupTaskId, BackupTaskResult, BackupWork,
-        ProofSettings, RepositoryId, RepositorySettings, SecretsId, VmSelection,
+        ProofSettings, RecordedBackup, RepositoryId, RepositorySettings, SecretsId, VmSelection,
     },
-    limits::BACKUP_ATTEMPTS_MAX,
+    feature_level::BACKUPS_SINCE,
+    limits::{BACKUP_ATTEMPTS_MAX, BACKUP_CLOCK_SKEW_MS_MAX},
     volume_restore::{MissingUnits, RESTORE_CHUNK_BYTES, VolumeRestore},
 };
 
@@ -53,10 +54,19 @@ pub(super) fn backed_up(backup: u64) -> BackupTaskResult {
     BackupTaskResult::BackedUp(BackupReport { backup, time: NOON + backup, ..BackupReport::default() })
 }
 
+pub(super) fn adopt(expect: u64, backup: u64) -> BackupCommand {
+    let backups = vec![(backup, RecordedBackup { vm: "web".into(), time: NOON })];
+    BackupCommand::AdoptBackups { repository: VAULT, expect, backups }
+}
+
 /// A stopped VM with a volume, a repository and a job.
 fn with_job() -> ClusterStateFixture {
+    with_job_at(LEVEL)
+}
+
+fn with_job_at(level: u32) -> ClusterStateFixture {
     let mut cluster = ClusterStateFixture::with_web_on_data();
-    cluster.restart_all_at(LEVEL);
+    cluster.restart_all_at(level);
     cluster.accept(N1, BackupCommand::AddRepository { name: "vault".into(), settings: repository_settings("/mnt") });
     cluster.accept(N1, BackupCommand::CreateBackupJob { name: "nightly".into(), settings: job_settings(VAULT) });
     cluster
@@ -77,6 +87,21 @@ impl ClusterStateFixture {
 
     fn end_task(&self, node: NodeId, task: BackupTaskId, result: BackupTaskResult) -> BackupCommand {
         BackupCommand::EndBackupTask { task, incarnation: self.state.nodes[&node].incarnation, result }
+    }
+
+    fn inventory(&self) -> Vec<u64> {
+        self.state.backups.repositories[&VAULT].inventory.backups.keys().copied().collect()
+    }
+
+    fn change_vault(&mut self, change: impl FnOnce(&mut RepositorySettings)) {
+        let expect = self.state.backups.repositories[&VAULT].settings.clone();
+        let mut settings = expect.clone();
+        change(&mut settings);
+        self.accept(N1, BackupCommand::ChangeRepository { repository: VAULT, expect: expect.into(), settings });
+    }
+
+    fn rewind(&self) -> BackupCommand {
+        BackupCommand::RewindBackupJob { job: NIGHTLY, expect: self.state.backups.jobs[&NIGHTLY].last_due }
     }
 
     fn run_newest_task(&mut self, result: BackupTaskResult) {
@@ -212,4 +237,96 @@ fn restore_test_joins_no_other_vm_and_no_network() {
     cluster.refuse_with(N1, VmCommand::ChangeVm { vm, change }, "has no network");
     let (incarnation, device) = (cluster.state.nodes[&N1].incarnation, crate::vm::HotpluggableDevice::Nic(nic));
     cluster.refuse_with(N1, VmCommand::Plug { vm, expect, incarnation, device }, "has no network");
+}
+
+#[test]
+fn job_recovers_from_a_clock_that_was_ahead_and_repeats_no_run() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    cluster.accept(N1, begin_run(365));
+
+    // The clock is corrected after the next due time.
+    cluster.now = NOON + 2 * DAY_MS + 1;
+    cluster.refuse_with(N1, begin_run(2), "has begun");
+    let rewind = cluster.rewind();
+    cluster.accept(N1, rewind.clone());
+    cluster.refuse_with(N1, begin_run(1), "has begun");
+    cluster.accept(N1, begin_run(2));
+    cluster.refuse_with(N2, rewind, "not in the future");
+}
+
+#[test]
+fn leader_whose_clock_is_a_little_behind_repeats_no_run() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    cluster.now = NOON + DAY_MS - BACKUP_CLOCK_SKEW_MS_MAX;
+    cluster.refuse_with(N2, cluster.rewind(), "not in the future");
+}
+
+#[test]
+fn vm_that_takes_the_name_of_a_deleted_one_joins_its_job() {
+    let mut cluster = with_job();
+    let settings = BackupJobSettings { vms: VmSelection::Only([WEB].into()), ..job_settings(VAULT) };
+    cluster.accept(N1, BackupCommand::ChangeBackupJob { job: NIGHTLY, settings });
+    let unreplaced = |cluster: &ClusterStateFixture| {
+        cluster.state.unreplaced_vms(&cluster.state.backups.jobs[&NIGHTLY]).collect::<Vec<_>>().join(",")
+    };
+
+    cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
+    assert_eq!(unreplaced(&cluster), "web");
+
+    cluster.accept(N1, Command::CreateVm { spec: spec("web"), home: N1, desired: STOP });
+    assert_eq!(unreplaced(&cluster), "");
+    cluster.accept(N1, begin_run(1));
+    assert_eq!(cluster.newest_task().vm, Some(cluster.state.last_vm));
+}
+
+#[test]
+fn inventory_has_the_backups_that_were_made_or_found_and_not_deleted() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    cluster.run_newest_task(backed_up(1));
+    cluster.accept(N2, adopt(0, 2));
+    assert_eq!(cluster.inventory(), [1, 2]);
+
+    cluster.accept(N1, BackupCommand::ForgetBackups { repository: VAULT, backups: vec![2] });
+    cluster.refuse_with(N2, adopt(0, 2), "since the repository was listed");
+    assert_eq!(cluster.inventory(), [1]);
+
+    cluster.accept(N1, BackupCommand::DeleteBackupJob { job: NIGHTLY });
+    cluster.change_vault(|settings| settings.read_only = true);
+    assert!(cluster.inventory().is_empty());
+    cluster.refuse_with(N2, adopt(1, 2), "read-only");
+}
+
+#[test]
+fn change_of_the_lock_period_forgets_how_long_objects_are_locked() {
+    for (level, expected) in [(BACKUPS_SINCE, Some(NOON)), (LEVEL, None)] {
+        let mut cluster = with_job_at(level);
+        cluster.accept(N1, begin_run(1));
+        let report = BackupReport { locked_until: Some(NOON), ..BackupReport::default() };
+        cluster.run_newest_task(BackupTaskResult::BackedUp(report));
+        cluster.change_vault(|settings| settings.timeout_ms *= 2);
+        assert_eq!(cluster.state.backups.repositories[&VAULT].locked_until, Some(NOON));
+
+        cluster.change_vault(|settings| settings.object_lock_ms = Some(DAY_MS));
+        assert_eq!(cluster.state.backups.repositories[&VAULT].locked_until, expected);
+    }
+}
+
+#[test]
+fn cluster_with_a_node_of_level_7_records_nothing_that_it_would_not() {
+    let mut cluster = with_job_at(BACKUPS_SINCE);
+    let settings = BackupJobSettings { vms: VmSelection::Only([WEB].into()), ..job_settings(VAULT) };
+    cluster.accept(N1, BackupCommand::ChangeBackupJob { job: NIGHTLY, settings });
+    cluster.accept(N1, begin_run(1));
+    cluster.run_newest_task(backed_up(1));
+    cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
+
+    let job = &cluster.state.backups.jobs[&NIGHTLY];
+    assert!(job.earlier_dues.is_empty() && job.deleted_vms.is_empty() && cluster.inventory().is_empty());
+    let prune_now = BackupCommand::QueueBackupTask { repository: VAULT, vm: None, work: BackupWork::PruneNow };
+    for command in [adopt(0, 2), cluster.rewind(), prune_now] {
+        assert!(matches!(cluster.refuse(N1, command), Refusal::NotYet { .. }));
+    }
 }

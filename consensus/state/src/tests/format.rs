@@ -7,7 +7,7 @@ use pollux_wire::{
 use strum::VariantNames as _;
 
 use super::{
-    backups::{NIGHTLY, VAULT, backed_up, job_settings, repository_settings, restore_volume},
+    backups::{NIGHTLY, VAULT, adopt, backed_up, job_settings, repository_settings, restore_volume},
     *,
 };
 use crate::{
@@ -15,8 +15,8 @@ use crate::{
     access::{AccessControl, User},
     annotations::{AnnotationChange, Annotations},
     backup::{
-        BackupJob, BackupJobId, BackupJobSettings, BackupRepository, BackupTask, BackupTaskId, BackupTaskResult,
-        BackupWork, ProofSettings, RepositoryId, VmSelection,
+        BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, BackupTask, BackupTaskId,
+        BackupTaskResult, BackupWork, ProofSettings, RecordedBackup, RepositoryId, VmSelection,
     },
     chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
@@ -232,6 +232,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         }
         .into(),
         AccessCommand::RemoveGroupRole { group: "staff".into() }.into(),
+        adopt(0, 5).into(),
+        BackupCommand::ForgetBackups { repository: VAULT, backups: vec![5] }.into(),
+        BackupCommand::RewindBackupJob { job: NIGHTLY, expect: NOON }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -712,7 +715,11 @@ fn add_largest_backups(state: &mut ClusterState) {
     let (name, setting, text) = (|| "n".repeat(NAME_MAX), || "s".repeat(BACKUP_SETTING_MAX), || "t".repeat(TEXT_MAX));
     let (repository, job, max) = (RepositoryId(u64::MAX), BackupJobId(u64::MAX), u64::MAX);
     let settings = repository_settings(&"/".repeat(POOL_PATH_MAX));
-    let one = BackupRepository { id: repository, name: name(), settings, added: max, locked_until: Some(max) };
+    let recorded = RecordedBackup { vm: name(), time: max };
+    let backups = (0..(INVENTORY_BACKUPS_MAX / REPOSITORIES_MAX) as u64).map(|id| (max - id, recorded.clone()));
+    let inventory = BackupInventory { backups: backups.collect(), version: max };
+    let one =
+        BackupRepository { id: repository, name: name(), settings, added: max, locked_until: Some(max), inventory };
     state.backups.repositories = (0..REPOSITORIES_MAX as u64).map(|id| (RepositoryId(max - id), one.clone())).collect();
     let proof = ProofSettings { check: Some(setting()), timeout_ms: max };
     let vms = VmSelection::Only((0..BACKUP_JOB_VMS_MAX as u64).map(|id| VmId(max - id)).collect());
@@ -724,7 +731,9 @@ fn add_largest_backups(state: &mut ClusterState) {
         proof: Some(proof.clone()),
         ..job_settings(repository)
     };
-    let one = BackupJob { id: job, name: name(), settings, last_due: max };
+    let earlier_dues = vec![max; BACKUP_JOB_EARLIER_DUES_MAX];
+    let deleted_vms = (0..BACKUP_JOB_DELETED_VMS_MAX as u64).map(|id| (VmId(max - id), name())).collect();
+    let one = BackupJob { id: job, name: name(), settings, last_due: max, earlier_dues, deleted_vms };
     state.backups.jobs = (0..BACKUP_JOBS_MAX as u64).map(|id| (BackupJobId(max - id), one.clone())).collect();
     let task = BackupTask {
         id: BackupTaskId(max),

@@ -48,7 +48,7 @@ pub struct RestoreBackup {
     pub pools: Vec<String>,
     /// Start it at once.
     pub start: bool,
-    /// Give it new MAC addresses and a new UUID, so that it can exist beside its original.
+    /// Give it new MAC addresses, a new UUID and a new cloud-init instance ID, so that it can exist beside its original.
     pub new_identity: bool,
 }
 
@@ -179,6 +179,9 @@ pub struct BackupTaskView {
     pub report: Option<BackupReportView>,
     /// The data that a prune has deleted, in bytes.
     pub deleted_bytes: Option<u64>,
+    /// The unneeded data that a prune has left for a later one, in bytes.
+    #[serde(default)]
+    pub pending_bytes: Option<u64>,
     /// The reason why it failed.
     pub error: Option<ApiError>,
 }

@@ -91,4 +91,7 @@ pub struct BackupJobView {
     pub failed: Vec<String>,
     /// The VMs whose backup is overdue.
     pub overdue: Vec<String>,
+    /// The VMs that it names, but that were deleted and not replaced.
+    #[serde(default)]
+    pub deleted_vms: Vec<String>,
 }

@@ -115,6 +115,8 @@ pub enum ProblemCode {
     BackupFailed,
     /// A job's backup of a VM has not finished in time.
     BackupOverdue,
+    /// A job names VMs that no longer exist.
+    BackupJobVmsDeleted,
     /// A backup by a job did not pass its restore test.
     RestoreTestFailed,
     /// A backup found changed data that had not been tracked.

@@ -116,8 +116,9 @@ pub use protection::{
 pub use recycle_bin::{DeletedView, RecycleBinView, Undelete};
 pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 pub use repository::{
-    AddRepository, ConfirmRepositoryKey, REPOSITORY_TIMEOUT_MS_DEFAULT, RecoverySheetView, RemoveRepository,
-    RepositoryCheckView, RepositoryHostCheck, RepositoryView, SecretText, SetRepository, VerifyRepository,
+    AddRepository, ConfirmRepositoryKey, MissingBackupView, REPOSITORY_TIMEOUT_MS_DEFAULT, RecoverySheetView,
+    RemoveRepository, RepositoryCheckView, RepositoryHostCheck, RepositoryLossView, RepositoryView, SecretText,
+    SetRepository, VerifyRepository,
 };
 pub use resource_usage::{ResourceUsageSample, UsageView};
 pub use scheduling::{

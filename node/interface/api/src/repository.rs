@@ -58,7 +58,7 @@ pub struct SetRepository {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct RemoveRepository {
-    /// Do it although nobody has confirmed a copy of its recovery key.
+    /// Do it although nobody has confirmed a copy of its recovery key, and without checking that the key opens it.
     pub force: bool,
 }
 
@@ -112,6 +112,29 @@ pub struct RepositoryCheckView {
     pub hosts: Vec<RepositoryHostCheck>,
     /// The recovery key, if the request has created the repository.
     pub recovery_key: Option<SecretText>,
+    /// Risks of its location, and damage that the check has repaired.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// The backups that a repository's list lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RepositoryLossView {
+    /// The backups that the cluster has made or seen there, and has not deleted; oldest first.
+    pub missing: Vec<MissingBackupView>,
+    /// The snapshot files that cannot be read. Each was a backup, of any VM and time.
+    pub damaged_files: Vec<String>,
+}
+
+/// A backup that has vanished from its repository, or whose snapshot file is damaged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct MissingBackupView {
+    /// Its ID: 16 hexadecimal digits.
+    pub id: String,
+    /// The VM's name at that time.
+    pub vm: String,
+    /// The moment that its disks showed.
+    pub time: u64,
 }
 
 /// One host's attempt to open a repository.

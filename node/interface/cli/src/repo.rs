@@ -8,15 +8,17 @@ use std::{
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 use pollux_api::{
     AddRepository, ApiError, ConfirmRepositoryKey, ErrorCode, RecoverySheetView, RemoveRepository, RepositoryCheckView,
-    RepositoryView, SecretText, SetRepository, VerifyRepository,
+    RepositoryLossView, RepositoryView, SecretText, SetRepository, VerifyRepository,
 };
 
 use super::{
     CliContext,
     backup::{
+        describe_missing,
         tasks::{NoWait, follow},
         times::{duration_ms, point_in_time},
     },
+    confirm::confirm,
     exit::CliError,
     output::{bytes, format_ms, format_time, note, pluralize, show, table},
     text_file_encoding::read_small_file,
@@ -63,7 +65,7 @@ pub(crate) enum RepoSubcommand {
         #[command(flatten)]
         settings: RepositoryArgs,
     },
-    /// Open a repository from every host.
+    /// Open a repository from every host, and with its recovery key.
     Check(RepositoryName),
     /// Print the recovery sheet of a repository.
     Key(RepositoryName),
@@ -89,14 +91,25 @@ pub(crate) enum RepoSubcommand {
     Prune {
         #[command(flatten)]
         repository: RepositoryName,
+        /// Delete the data at once. A restore from this repository in another cluster may pause.
+        #[arg(long)]
+        now: bool,
         #[command(flatten)]
         wait: NoWait,
+    },
+    /// Give up the backups that have vanished or cannot be read. Until then, they stop pruning.
+    AcceptLoss {
+        #[command(flatten)]
+        repository: RepositoryName,
+        /// Skip the confirmation.
+        #[arg(long)]
+        yes: bool,
     },
     /// Remove a repository from the cluster. Its backups stay.
     Remove {
         #[command(flatten)]
         repository: RepositoryName,
-        /// Remove it although its recovery key is not confirmed.
+        /// Remove it although its recovery key is not confirmed, and without checking that the key opens it.
         #[arg(long)]
         force: bool,
     },
@@ -174,13 +187,13 @@ pub(crate) async fn run(context: &CliContext, verb: RepoSubcommand) -> Result<()
                     "repository {name} is created. Keep its recovery sheet outside the cluster, then run `pollux repo confirm {name}`"
                 ));
             }
-            warn_of_hosts(&added);
+            warn(&added);
             Ok(())
         }
         RepoSubcommand::List => show(format, &client.repositories().await?, |all| repository_table(all)),
         RepoSubcommand::Set { repository: RepositoryName { name }, location, settings } => {
             let changed = client.set_repository(&name, &settings.request(location)?).await?;
-            warn_of_hosts(&changed);
+            warn(&changed);
             show(format, &changed, |_| format!("repository {name} is changed\n"))
         }
         RepoSubcommand::Check(RepositoryName { name }) => check(context, &name).await,
@@ -198,8 +211,13 @@ pub(crate) async fn run(context: &CliContext, verb: RepoSubcommand) -> Result<()
             )
             .await
         }
-        RepoSubcommand::Prune { repository, wait } => {
-            follow(context, client.prune_repository(&repository.name).await?, wait).await
+        RepoSubcommand::Prune { repository: RepositoryName { name }, now, wait } => {
+            let task =
+                if now { client.prune_repository_now(&name).await } else { client.prune_repository(&name).await };
+            follow(context, task?, wait).await
+        }
+        RepoSubcommand::AcceptLoss { repository: RepositoryName { name }, yes } => {
+            accept_loss(context, &name, yes).await
         }
         RepoSubcommand::Remove { repository: RepositoryName { name }, force } => {
             let removed = client.remove_repository(&name, &RemoveRepository { force }).await?;
@@ -214,6 +232,7 @@ async fn check(context: &CliContext, name: &str) -> Result<(), CliError> {
         let rows = it.hosts.iter().map(|host| [host.node.clone(), host.error.clone().unwrap_or_else(|| "ok".into())]);
         table(["HOST", "RESULT"], &[], rows)
     })?;
+    warn_of_repository(&checked);
     match checked.hosts.iter().filter(|host| host.error.is_some()).count() {
         0 => Ok(()),
         count => {
@@ -223,7 +242,37 @@ async fn check(context: &CliContext, name: &str) -> Result<(), CliError> {
     }
 }
 
-fn warn_of_hosts(checked: &RepositoryCheckView) {
+async fn accept_loss(context: &CliContext, name: &str, yes: bool) -> Result<(), CliError> {
+    if !yes {
+        let loss = context.client.repository_loss(name).await?;
+        if loss == RepositoryLossView::default() {
+            return show(context.format, &loss, |_| format!("repository {name} has lost no backup\n"));
+        }
+        let what = format!("These are given up, and pruning will delete their data:\n{}", loss_lines(&loss).trim_end());
+        confirm(&what, "repository", name, "if they cannot be brought back")?;
+    }
+
+    show(context.format, &context.client.accept_repository_loss(name).await?, |loss| {
+        if *loss == RepositoryLossView::default() {
+            return format!("repository {name} has lost no backup\n");
+        }
+        format!("these are given up; run `pollux repo verify {name}` to check the rest:\n{}", loss_lines(loss))
+    })
+}
+
+fn loss_lines(loss: &RepositoryLossView) -> String {
+    let missing = loss.missing.iter().map(|backup| format!("  {}\n", describe_missing(backup)));
+    missing.chain(loss.damaged_files.iter().map(|path| format!("  the damaged file {path}\n"))).collect()
+}
+
+fn warn_of_repository(checked: &RepositoryCheckView) {
+    for warning in &checked.warnings {
+        note(&format!("warning: {warning}"));
+    }
+}
+
+fn warn(checked: &RepositoryCheckView) {
+    warn_of_repository(checked);
     for host in &checked.hosts {
         host.error.iter().for_each(|error| note(&format!("warning: {} cannot back up its VMs: {error}", host.node)));
     }

@@ -33,6 +33,7 @@ pub fn job_state(job: &BackupJobView) -> String {
         job.paused.then(|| "paused".to_owned()),
         (!job.failed.is_empty()).then(|| format!("failed: {}", names(&job.failed))),
         (!job.overdue.is_empty()).then(|| format!("overdue: {}", names(&job.overdue))),
+        (!job.deleted_vms.is_empty()).then(|| format!("deleted: {}", names(&job.deleted_vms))),
         (job.pending > 0).then(|| format!("{} pending", job.pending)),
     ];
     states.into_iter().flatten().reduce(|all, one| format!("{all}; {one}")).unwrap_or_else(|| "ok".to_owned())

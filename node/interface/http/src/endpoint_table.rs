@@ -131,11 +131,15 @@ macro_rules! verbs {
                 Viewer Read GET "/v1/repositories" repositories() -> Vec<RepositoryView>, "All backup repositories";
                 Admin SlowCreate POST "/v1/repositories" add_repository(): AddRepository -> RepositoryCheckView, "Create a repository, or add an existing one with its recovery key";
                 Admin SlowWrite POST "/v1/repositories/{name}/set" set_repository(name): SetRepository -> RepositoryCheckView, "Change the settings of a repository";
-                Admin Write POST "/v1/repositories/{name}/remove" remove_repository(name): RemoveRepository -> RepositoryView, "Remove a repository from the cluster; its backups stay";
+                Admin SlowWrite POST "/v1/repositories/{name}/remove" remove_repository(name): RemoveRepository -> RepositoryView, "Remove a repository from the cluster; its backups stay";
                 Admin Write POST "/v1/repositories/{name}/key" recovery_sheet(name) -> RecoverySheetView, "The recovery key of a repository";
-                Admin Write POST "/v1/repositories/{name}/confirm" confirm_repository_key(name): ConfirmRepositoryKey -> RepositoryView, "Confirm a copy of the recovery key";
+                Admin SlowWrite POST "/v1/repositories/{name}/confirm" confirm_repository_key(name): ConfirmRepositoryKey -> RepositoryView, "Confirm a copy of the recovery key";
                 Operator SlowQuery POST "/v1/repositories/{name}/check" check_repository(name) -> RepositoryCheckView, "Open a repository from every host";
                 Admin Start POST "/v1/repositories/{name}/prune" prune_repository(name) -> BackupTaskView, "Free the space of deleted backups";
+                // Not a parameter of the other: an older daemon would ignore it.
+                Admin Start POST "/v1/repositories/{name}/prune-now" prune_repository_now(name) -> BackupTaskView, "Free the space of deleted backups without the delay of a day";
+                Viewer SlowQuery GET "/v1/repositories/{name}/loss" repository_loss(name) -> RepositoryLossView, "The backups that have vanished from a repository, or cannot be read";
+                Admin SlowWrite POST "/v1/repositories/{name}/accept-loss" accept_repository_loss(name) -> RepositoryLossView, "Give up those backups, so that pruning may delete their data";
                 Operator Start POST "/v1/repositories/{name}/verify" verify_repository(name): VerifyRepository -> BackupTaskView, "Look for damage in a repository";
             }
 
@@ -232,11 +236,11 @@ pub(crate) mod types {
         LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView, PlacementExplanationView,
         PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup, RecoverySheetView, RecycleBinView,
         ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume,
-        RepositoryCheckView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
-        RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest,
-        SetNodeRack, SetOidcProvider, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest,
-        SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack,
-        Undelete, UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume,
-        VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+        RepositoryCheckView, RepositoryLossView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm,
+        RestoreBackup, RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode,
+        SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetRepository, SetUserRole, SetVm, SetVmAffinity,
+        SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView,
+        StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository,
+        VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

@@ -29,7 +29,7 @@ const CLOSED_BELOW_PREFIXES: [&str; 5] = [
     "/v1/volumes/{name}/verify",
 ];
 
-const OPEN_ROUTES: [(&str, &str); 22] = [
+const OPEN_ROUTES: [(&str, &str); 23] = [
     ("GET", "/v1/access"),
     ("GET", "/v1/openapi.json"),
     ("GET", "/v1/cluster"),
@@ -46,6 +46,7 @@ const OPEN_ROUTES: [(&str, &str); 22] = [
     ("POST", "/v1/images/{name}/volumes"),
     ("GET", "/v1/repositories"),
     ("GET", "/v1/repositories/{name}/backups"),
+    ("GET", "/v1/repositories/{name}/loss"),
     ("GET", "/v1/repositories/{name}/vms/{vm}/backups"),
     ("GET", "/v1/repositories/{name}/backups/{id}"),
     ("DELETE", "/v1/repositories/{name}/backups/{id}"),

@@ -61,6 +61,7 @@ fn hanging_repository_fails_the_backup_and_stalls_a_restore_until_it_is_back() {
     hang(&pack);
     cluster.run("backup restore web --as copy").failed(7, &["stalled", "has not responded for 2s"]);
     assert!(cluster.problem_codes().contains(&"restore_stalled".to_owned()));
+    cluster.run("repo prune vault --now").failed(4, &["volume copy is being restored"]);
     cluster.run("snapshot create copy").failed(4, &[]);
     fs::rename(cluster.dir().join("away"), &pack).unwrap();
     cluster.wait_json("volume show copy", |volume| volume["restore"].is_null());
@@ -95,4 +96,41 @@ fn damaged_pack_is_named_and_repaired_by_the_next_backup() {
     cluster.run(&format!("backup restore web --id {first} --as copy")).success();
     assert!(cluster.volume_content("copy") == content);
     wait_until("no problem", || cluster.problem_codes(), Vec::is_empty);
+}
+
+#[test]
+fn repository_in_memory_or_in_a_pool_gets_a_warning() {
+    let cluster = TestCluster::with_pool();
+    let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let added = cluster.run(&format!("repo add ram {}", in_memory.path().display())).success();
+    assert!(added.err.contains("warning: on host n1, repository ram is in memory"), "{added:?}");
+    assert!(!added.err.contains("pool"), "{added:?}");
+
+    let in_pool = cluster.dir().join("n1-fast/backups");
+    let link = cluster.dir().join("link");
+    fs::create_dir(&in_pool).unwrap();
+    std::os::unix::fs::symlink(&in_pool, &link).unwrap();
+    let added = cluster.run(&format!("repo add vault {}", link.display())).success();
+    assert!(added.err.contains("repository vault is inside pool fast"), "{added:?}");
+
+    let beside = cluster.dir().join("beside");
+    fs::rename(&in_pool, &beside).unwrap();
+    let moved = cluster.run(&format!("repo set vault --location {}", beside.display())).success();
+    assert!(moved.err.contains("shares a file system with pool fast"), "{moved:?}");
+}
+
+#[test]
+fn prune_says_what_it_leaves_for_later_and_can_delete_it_now() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "");
+    let (vault, _) = cluster.add_vault("");
+    let backup = cluster.json("backup create web")["backup"].as_str().unwrap().to_owned();
+    let pack = largest_pack(&vault);
+    cluster.run(&format!("backup delete web --id {backup} --yes")).success();
+
+    let delayed = cluster.run("repo prune vault").success().out;
+    assert!(delayed.contains("MiB stay for up to a day") && delayed.contains("repo prune vault --now"), "{delayed}");
+    assert!(pack.exists());
+    assert_eq!(cluster.json("repo prune vault --now")["pending_bytes"], 0);
+    assert!(!pack.exists());
 }

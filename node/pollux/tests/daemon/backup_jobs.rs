@@ -1,6 +1,6 @@
 //! Backup jobs: their schedule, their retention, and their failures.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, time::UNIX_EPOCH};
 
 use serde_json::Value;
 
@@ -95,4 +95,58 @@ fn vm_that_is_restored_in_place_stays_in_its_job_and_the_original_can_return() {
 
     let original = cluster.json("vm undelete web --as old");
     assert_ne!(original["nics"][0]["mac"], cluster.json("vm show web")["nics"][0]["mac"]);
+}
+
+#[test]
+fn job_reports_its_deleted_vm_until_the_restored_copy_takes_its_name() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "");
+    cluster.vm_with_disk("db", "");
+    cluster.add_vault("");
+    cluster.run("backup job create nightly --vms web,db --every 300d").success();
+    cluster.run("backup create web").success();
+    cluster.run("backup restore web --as copy").success();
+
+    cluster.run("vm delete web --volumes --yes").success();
+    assert_eq!(cluster.problem_codes(), ["backup_job_vms_deleted"]);
+    assert!(cluster.run("backup job list").success().out.contains("deleted: web"));
+
+    cluster.run("vm rename copy web").success();
+    assert!(cluster.problem_codes().is_empty());
+    cluster.run("backup job run nightly").success();
+    cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0);
+    assert_eq!(cluster.json("backup list web")[1]["job"], "nightly");
+
+    cluster.run("vm delete db --volumes --yes").success();
+    assert_eq!(cluster.problem_codes(), ["backup_job_vms_deleted"]);
+    cluster.run("backup job set nightly --vms web").success();
+    assert!(cluster.problem_codes().is_empty());
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn job_runs_again_after_the_leaders_clock_was_ahead() {
+    let cluster = TestCluster::new(3);
+    cluster.add_vault("");
+    let nodes = cluster.json("node list");
+    let leader = nodes.as_array().unwrap().iter().find(|node| node["leader"] == true).unwrap()["name"].clone();
+    let leader = leader.as_str().unwrap();
+    cluster.run(&format!("vm create web --kernel /boot/vmlinuz --node {leader} --no-start")).success();
+    cluster.run("backup job create often --vms all --every 10s --keep 100").success();
+    let times = |backups: &Value| -> Vec<u64> {
+        backups.as_array().unwrap().iter().map(|backup| backup["time"].as_u64().unwrap()).collect()
+    };
+    let now = || u64::try_from(UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+
+    cluster.run(&format!("chaos allow 10m --operator ada --node {leader}")).success();
+    cluster.run(&format!("chaos inject {leader} clock --for 2m")).success();
+    let future = now() + 1_800_000;
+    cluster.wait_json("backup list web", |backups| times(backups).iter().any(|time| *time > future));
+    cluster.run("chaos abort").success();
+
+    let corrected = now();
+    cluster
+        .wait_json("backup list web", |backups| times(backups).iter().any(|time| (corrected..future).contains(time)));
+    assert!(cluster.json("events").to_string().contains("so a clock has been wrong"));
+    cluster.run("backup show web").failed(4, &["dated in the future", "--id"]);
 }

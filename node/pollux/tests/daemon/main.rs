@@ -7,6 +7,7 @@ mod api;
 mod apply;
 mod backup_faults;
 mod backup_jobs;
+mod backup_loss;
 mod backup_s3;
 mod backups;
 mod bad_input;

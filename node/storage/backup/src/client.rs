@@ -18,7 +18,10 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use pollux_disk::ReadSegment;
-use pollux_state::UnixMs;
+use pollux_state::{
+    UnixMs,
+    backup::{BackupJob, BackupJobSettings},
+};
 use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -36,8 +39,9 @@ use tokio_util::{
 
 use crate::{
     protocol::{
-        BackupContents, BackupFiles, BackupInfo, BackupList, BackupPlan, FATAL, FrameHeader, HEADER_BYTES, OpenWith,
-        RepositoryAccess, RepositoryKeys, Request, VerifyFindings, WorkerError, WorkerErrorKind,
+        BackupContents, BackupFiles, BackupInfo, BackupList, BackupPlan, FATAL, FrameHeader, HEADER_BYTES,
+        LocationHazard, OpenWith, PruneResult, RepositoryAccess, RepositoryKeys, Request, VerifyFindings, WorkerError,
+        WorkerErrorKind,
     },
     worker::{EXIT_GRACE, WORKER_ARGUMENT},
 };
@@ -148,9 +152,10 @@ impl BackupWorker {
         self.call(&Request::Commit(info, files)).await
     }
 
-    /// Deletes the backups of a job that its retention policy no longer needs, except for `spared`.
-    pub async fn expire(&self, job: &str, keep: &str, zone: &str, spared: Vec<u64>) -> Result<(), WorkerError> {
-        self.call(&Request::Expire { job: job.into(), keep: keep.into(), zone: zone.into(), spared }).await
+    /// The backups of a job that its retention policy no longer needs, except for `spared`.
+    pub async fn expired(&self, job: &BackupJob, now: UnixMs, spared: Vec<u64>) -> Result<Vec<u64>, WorkerError> {
+        let BackupJobSettings { keep, zone, .. } = job.settings.clone();
+        self.call(&Request::Expired { job: job.name.clone(), keep, zone, now, spared }).await
     }
 
     /// Extends the object locks if they end too soon. Takes and returns their end.
@@ -158,9 +163,14 @@ impl BackupWorker {
         self.call(&Request::ExtendLock { until }).await
     }
 
-    /// Deletes a backup.
-    pub async fn delete(&self, backup: u64) -> Result<(), WorkerError> {
-        self.call(&Request::Delete(backup)).await
+    /// Deletes backups.
+    pub async fn delete(&self, backups: Vec<u64>) -> Result<(), WorkerError> {
+        self.call(&Request::Delete(backups)).await
+    }
+
+    /// Deletes the snapshot files that cannot be read, and returns their paths.
+    pub async fn delete_damaged_snapshots(&self) -> Result<Vec<String>, WorkerError> {
+        self.call(&Request::DeleteDamagedSnapshots).await
     }
 
     /// Records that a backup has passed a restore test.
@@ -168,12 +178,22 @@ impl BackupWorker {
         self.call(&Request::MarkProven(backup)).await
     }
 
-    /// Frees unneeded data. Returns the bytes in use, and those deleted.
-    pub async fn prune(&self) -> Result<(u64, u64), WorkerError> {
-        self.call(&Request::Prune).await
+    /// Frees unneeded data: with `now` at once, otherwise that which an earlier prune has found.
+    pub async fn prune(&self, now: bool) -> Result<PruneResult, WorkerError> {
+        self.call(&Request::Prune { now }).await
     }
 
-    /// Checks that all backups are complete, and reads a share of the data.
+    /// Opens the repository with its recovery key, as a new cluster would.
+    pub async fn check_recovery_key(&self) -> Result<VerifyFindings, WorkerError> {
+        self.call(&Request::CheckRecoveryKey).await
+    }
+
+    /// Examines the repository's file system. `pools` has the name and the directory of each of this host's pools.
+    pub async fn location_hazards(&self, pools: Vec<(String, PathBuf)>) -> Result<Vec<LocationHazard>, WorkerError> {
+        self.call(&Request::LocationHazards { pools }).await
+    }
+
+    /// Checks all that a restore in a new cluster needs, and reads a share of the data.
     pub async fn verify(&self, percent: u8) -> Result<VerifyFindings, WorkerError> {
         self.call(&Request::Verify { percent }).await
     }

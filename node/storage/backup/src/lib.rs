@@ -25,8 +25,8 @@ pub use pollux_repository::{
     CHUNK_BYTES, RecoveryKey, RepositoryKey, RepositoryLocation, RetentionPolicy, S3Credentials,
 };
 pub use protocol::{
-    BackupContents, BackupFiles, BackupInfo, BackupList, BackupPlan, DiskContents, OpenWith, RepositoryAccess,
-    RepositoryKeys, VerifyFindings, WorkerError, WorkerErrorKind,
+    BackupContents, BackupFiles, BackupInfo, BackupList, BackupPlan, DiskContents, LocationHazard, OpenWith,
+    PruneResult, RepositoryAccess, RepositoryKeys, VerifyFindings, WorkerError, WorkerErrorKind,
 };
 pub use schedule::{Schedule, ScheduleError, time_zone};
 pub use worker::{WORKER_ARGUMENT, run_worker};

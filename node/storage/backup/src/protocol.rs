@@ -68,18 +68,26 @@ pub(crate) enum Request {
         range: Range<u64>,
     },
     Commit(BackupInfo, BackupFiles),
-    Expire {
+    Expired {
         job: String,
         keep: String,
         zone: String,
+        now: UnixMs,
         spared: Vec<u64>,
     },
     ExtendLock {
         until: Option<UnixMs>,
     },
-    Delete(u64),
+    Delete(Vec<u64>),
+    DeleteDamagedSnapshots,
     MarkProven(u64),
-    Prune,
+    Prune {
+        now: bool,
+    },
+    CheckRecoveryKey,
+    LocationHazards {
+        pools: Vec<(String, PathBuf)>,
+    },
     Verify {
         percent: u8,
     },
@@ -108,6 +116,8 @@ pub struct RepositoryAccess {
     pub timeout_ms: u64,
     /// A local directory for copies of its index and catalog.
     pub cache: Option<PathBuf>,
+    /// Damaged files are rewritten where that is possible.
+    pub repairs: bool,
 }
 
 /// The way to open a repository.
@@ -207,12 +217,38 @@ pub struct DiskContents {
 }
 
 /// The result of a verification.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VerifyFindings {
-    /// The paths of the files that were found damaged or missing.
+    /// The paths of the files that were found damaged or missing, and were replaced.
+    pub repaired_files: Vec<String>,
+    /// The paths of the others.
     pub damaged_files: Vec<String>,
+    /// The recovery key does not open the repository.
+    pub is_key_file_lost: bool,
     /// The backups that cannot be restored whole.
     pub damaged_backups: Vec<BackupInfo>,
+}
+
+/// The result of a prune, in bytes.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct PruneResult {
+    /// The data that backups need.
+    pub used_bytes: u64,
+    /// The data that was deleted.
+    pub deleted_bytes: u64,
+    /// The data that a later prune deletes.
+    pub pending_bytes: u64,
+}
+
+/// A reason why a directory would not outlive a failure of this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LocationHazard {
+    /// Its file system exists only in memory.
+    InMemory,
+    /// It is below the directory of the pool with this name.
+    InsidePool(String),
+    /// It is on the file system of the pool with this name.
+    BesidePool(String),
 }
 
 /// The failure of a request to a worker.

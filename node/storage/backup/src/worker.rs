@@ -3,8 +3,10 @@
 //! Its standard input is a socket to the daemon. Each thread takes the next request from it, and executes that. The
 //! main thread ends the process when the daemon has gone, or the repository's file system hangs.
 
+mod location_hazards;
 mod reading;
 mod session;
+mod verification;
 
 use std::{
     io::{self, Read as _, Write as _},

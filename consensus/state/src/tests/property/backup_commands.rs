@@ -1,7 +1,7 @@
 //! Random proposals about backups, restores and the recycle bin.
 
 use super::{
-    super::backups::{NIGHTLY, VAULT, backed_up, job_settings, repository_settings, restore_volume},
+    super::backups::{NIGHTLY, VAULT, adopt, backed_up, job_settings, repository_settings, restore_volume},
     *,
 };
 use crate::{
@@ -47,6 +47,14 @@ impl StateMachineProptestDriver {
             2 => BackupCommand::CreateBackupJob { name, settings: job_settings(repository) }.into(),
             3 if odd => BackupCommand::DeleteBackupJob { job }.into(),
             3 => BackupCommand::ChangeBackupJob { job, settings: job_settings(repository) }.into(),
+            4 if odd => {
+                let expect = state.backups.jobs.get(&job).map_or(0, |job| job.last_due);
+                BackupCommand::RewindBackupJob { job, expect }.into()
+            }
+            // As from a leader whose clock is a day ahead.
+            5 if odd => BackupCommand::BeginBackupRun { job, due: Some(NOON + 86_400_000) }.into(),
+            7 if odd => adopt(known.map_or(0, |known| known.inventory.version), action.variant.into()).into(),
+            9 if odd => BackupCommand::ForgetBackups { repository, backups: vec![action.variant.into()] }.into(),
             4..=6 => BackupCommand::BeginBackupRun { job, due: (!odd).then_some(NOON + 1000 * action.node) }.into(),
             7 => BackupCommand::QueueBackupTask { repository, vm: None, work: BackupWork::Prune }.into(),
             8 => BackupCommand::QueueBackupTask {

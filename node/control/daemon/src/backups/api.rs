@@ -11,7 +11,8 @@ use pollux_disk::nbd::{self, NbdServeOptions};
 use pollux_http::{Backups, blocking, caller::with_caller, console::Duplex};
 use pollux_state::{
     ApplyOutcome, BackupCommand, ClusterState, Refusal,
-    backup::{BackupRepository, BackupTask, BackupTaskId, BackupWork, ProofSettings, RepositoryId},
+    backup::{BackupRepository, BackupTask, BackupTaskId, BackupTaskTerm, BackupWork, ProofSettings, RepositoryId},
+    feature_level::BACKUP_INVENTORY_SINCE,
     id::VmId,
 };
 use tokio::net::UnixStream;
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     backup_task::{backups_in_use, vm_identity},
     definition::Definition,
+    inventory::Inventory,
     reading::{open_backup, reopen_backup},
     views,
     workers::{self, api_permit, destination, find_repository, worker_error},
@@ -84,7 +86,11 @@ impl Backups for DaemonApiService {
             )
             .todo("wait for that to finish; see `pollux volume list` and `pollux backup tasks`"));
         }
-        worker.delete(info.id).await.map_err(|error| worker_error(&self.0, name, &error))?;
+        if is_unreported(&self.applied(), repository.id, &info) {
+            return Err(ApiError::new(ErrorCode::OperationInProgress, format!("backup {id} may still be in progress"))
+                .todo("wait for the VM's backup to finish; see `pollux backup tasks`"));
+        }
+        Inventory { api: self, repository: &repository, worker: &worker }.delete(&[info.id]).await?;
         Ok(views::backup(name, info))
     }
 
@@ -197,6 +203,23 @@ impl DaemonApiService {
         };
         Ok((worker, self.visible_backups(list.backups).find(|it| it.id == number).ok_or_else(missing)?))
     }
+}
+
+/// True if a running task may have made this backup. Its report would put a deleted backup into the inventory.
+fn is_unreported(state: &ClusterState, repository: RepositoryId, backup: &BackupInfo) -> bool {
+    let is_recorded = state
+        .backups
+        .repositories
+        .get(&repository)
+        .is_some_and(|repository| repository.inventory.backups.contains_key(&backup.id));
+    let is_its_task = |task: &BackupTask| {
+        let is_same_vm =
+            task.vm.and_then(|vm| state.vms.get(&vm)).is_some_and(|vm| vm_identity(vm) == backup.vm_identity);
+        task.is_backup() && task.repository == repository && is_same_vm
+    };
+    state.level >= BACKUP_INVENTORY_SINCE
+        && !is_recorded
+        && state.backups.tasks.find(BackupTaskTerm::Claimed).any(is_its_task)
 }
 
 /// Starts an NBD server for a disk of a backup, and returns the client's end.

@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     definition::{self, volumes_of},
+    inventory::Inventory,
     task_error::{TaskError, unless_cancelled},
     workers::{self, worker_error},
 };
@@ -251,19 +252,26 @@ impl BackupPass<'_> {
 
     /// Extends the object lock and applies the job's retention policy.
     async fn finish(&self, report: BackupReport) -> Result<BackupReport, TaskError> {
-        let failed = |step: &str, error| {
-            let error = worker_error(&self.api.0, &self.repository.name, &error);
-            ApiError { message: format!("the backup was saved, but {step}: {}", error.message), ..error }
+        let failed = |step: &str, error: ApiError| ApiError {
+            message: format!("the backup was saved, but {step}: {}", error.message),
+            ..error
         };
-        let locked_until = self.worker.extend_lock(self.repository.locked_until).await;
-        let locked_until = locked_until.map_err(|error| failed("its object lock was not extended", error))?;
-        let state = self.api.applied();
-        if let Some(job) = self.task.job.and_then(|job| state.backups.jobs.get(&job)) {
-            let spared = [backups_in_use(&state), vec![report.backup]].concat();
-            let expired = self.worker.expire(&job.name, &job.settings.keep, &job.settings.zone, spared).await;
-            expired.map_err(|error| failed("expired backups were not deleted", error))?;
-        }
+        let locked_until = self.worker.extend_lock(self.repository.locked_until).await.map_err(|error| {
+            failed("its object lock was not extended", worker_error(&self.api.0, &self.repository.name, &error))
+        })?;
+        self.apply_retention(report.backup).await.map_err(|error| failed("expired backups were not deleted", error))?;
         Ok(BackupReport { locked_until, ..report })
+    }
+
+    async fn apply_retention(&self, new_backup: u64) -> Result<(), ApiError> {
+        let state = self.api.applied();
+        let Some(job) = self.task.job.and_then(|job| state.backups.jobs.get(&job)) else { return Ok(()) };
+
+        // After the clock was set back, the new backup is not the newest.
+        let spared = [backups_in_use(&state), vec![new_backup]].concat();
+        let expired = self.worker.expired(job, self.api.0.wall.now(), spared).await;
+        let expired = expired.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
+        Inventory { api: self.api, repository: self.repository, worker: self.worker }.delete(&expired).await
     }
 
     fn failed(&self, error: &WorkerError) -> TaskError {

@@ -139,12 +139,16 @@ fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobV
     let vms_of = |tasks: &[&BackupTask]| -> Vec<String> {
         BTreeSet::from_iter(tasks.iter().filter_map(|task| Some(vm_name(state, task.vm?)))).into_iter().collect()
     };
+    // The job as its next run will see it.
+    let mut job = status.job.clone();
+    state.add_replacements(&mut job);
     BackupJobView {
+        deleted_vms: job.deleted_vms.into_values().collect(),
         last_success: status.last_success,
         pending: status.pending,
         failed: vms_of(&status.failed),
         overdue: vms_of(&status.overdue),
-        ..settings_view(state, status.job.name.clone(), status.job.settings.clone(), now.max(status.job.last_due))
+        ..settings_view(state, job.name, job.settings, now.max(job.last_due))
     }
 }
 
@@ -171,5 +175,6 @@ fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings
         pending: 0,
         failed: Vec::new(),
         overdue: Vec::new(),
+        deleted_vms: Vec::new(),
     }
 }

@@ -8,10 +8,13 @@
 mod api;
 mod backup_task;
 mod definition;
+mod inventory;
 mod jobs;
+mod maintenance;
 mod problems;
 mod reading;
 mod repositories;
+mod repository_check;
 mod restore;
 mod restore_test;
 mod runner;
@@ -25,10 +28,10 @@ pub(crate) use self::{
     api::serve_disk,
     problems::{JobStatus, problems},
     reading::DaemonRestoreSource,
+    repository_check::{check_repository, inspect_repository},
     restore_test::probe_local_guest,
     scheduler::lead,
     secrets::local_secrets,
-    workers::check_repository,
 };
 use crate::api_helpers::DaemonApiService;
 

@@ -6,7 +6,8 @@ use bytesize::ByteSize;
 use pollux_api::{Problem, ProblemCode};
 use pollux_state::{
     ClusterState, UnixMs,
-    backup::{BackupJob, BackupTask, BackupWork},
+    backup::{BackupJob, BackupTask, BackupWork, VmSelection},
+    feature_level::BACKUP_INVENTORY_SINCE,
     text_sanitizing::duration,
 };
 
@@ -64,7 +65,10 @@ impl<'a> JobStatus<'a> {
                 (duration(self.job.settings.overdue_after_ms), why.map(|why| format!(": {why}")).unwrap_or_default());
             format!("backup job {name} has not finished within {limit} for {vms}{why}")
         };
-        let is_in_future = !self.job.settings.paused && self.job.last_due > now.saturating_add(CLOCK_LEAD_MS_MAX);
+        // From that level on, the leader sets the schedule back.
+        let is_in_future = state.level < BACKUP_INVENTORY_SINCE
+            && !self.job.settings.paused
+            && self.job.last_due > now.saturating_add(CLOCK_LEAD_MS_MAX);
         let stuck = is_in_future.then(|| {
             let what =
                 format!("backup job {name} does not run, because a wrong clock has put its last run into the future");
@@ -79,6 +83,7 @@ impl<'a> JobStatus<'a> {
             about(ProblemCode::RestoreTestFailed, &tests, &unproven, &run_again),
             about(ProblemCode::BackupOverdue, &self.overdue, &overdue, "see `pollux backup tasks`"),
             stuck,
+            deleted_vms_problem(state, self.job),
         ]
         .into_iter()
         .flatten()
@@ -114,9 +119,30 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
     found
 }
 
+fn deleted_vms_problem(state: &ClusterState, job: &BackupJob) -> Option<Problem> {
+    let VmSelection::Only(vms) = &job.settings.vms else { return None };
+    if job.settings.paused {
+        return None;
+    }
+
+    let name = &job.name;
+    let deleted: Vec<&str> = state.unreplaced_vms(job).collect();
+    // The names are unknown if an older version has deleted the VMs.
+    let has_none = job.deleted_vms.is_empty() && !vms.iter().any(|vm| state.vms.contains_key(vm));
+    let what = if !deleted.is_empty() {
+        format!("backup job {name} cannot back up the deleted {}", format_names("VM", deleted))
+    } else if has_none {
+        format!("backup job {name} backs up nothing, because all of its VMs were deleted")
+    } else {
+        return None;
+    };
+    let todo = format!("name the VMs that it is for now (`pollux backup job set {name} --vms ...`), or delete the job");
+    Some(Problem::new(ProblemCode::BackupJobVmsDeleted, what, todo))
+}
+
 fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Problem> {
     let verb = match task.work {
-        BackupWork::Prune => "prune",
+        BackupWork::Prune | BackupWork::PruneNow => "prune",
         BackupWork::Verify { .. } => "verify",
         BackupWork::Backup { .. } | BackupWork::Prove { .. } => return None,
     };

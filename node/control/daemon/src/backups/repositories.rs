@@ -1,9 +1,8 @@
 //! API handlers for repositories.
 
-use futures::future::join_all;
 use pollux_api::{
     AddRepository, ApiError, BackupTaskView, ConfirmRepositoryKey, ErrorCode, REPOSITORY_TIMEOUT_MS_DEFAULT,
-    RecoverySheetView, RemoveRepository, RepositoryCheckView, RepositoryHostCheck, RepositoryView, SecretText,
+    RecoverySheetView, RemoveRepository, RepositoryCheckView, RepositoryLossView, RepositoryView, SecretText,
     SetRepository, VerifyRepository,
 };
 use pollux_backup::{OpenWith, RecoveryKey, RepositoryLocation, S3Credentials, WorkerErrorKind};
@@ -14,13 +13,14 @@ use pollux_state::{
 };
 
 use super::{
+    inventory::Inventory,
     secrets, views,
-    workers::{access, api_permit, find_repository, worker_error},
+    workers::{self, access, api_permit, find_repository, worker_error},
 };
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, reject_on_witness},
     node_backups::RepositorySecrets,
-    peers::{rpc::ask, rpc_client},
+    visibility,
 };
 
 /// The size of a file with CA certificates, at most, in bytes. Hosts send it to each other.
@@ -62,7 +62,7 @@ impl Repositories for DaemonApiService {
             )),
             false => error,
         })?;
-        Ok(RepositoryCheckView { recovery_key, ..self.check_repository(&name).await? })
+        Ok(RepositoryCheckView { recovery_key, ..self.check_from_all_hosts(&name).await? })
     }
 
     async fn set_repository(&self, name: &str, request: SetRepository) -> Result<RepositoryCheckView, ApiError> {
@@ -84,7 +84,7 @@ impl Repositories for DaemonApiService {
         }
         secrets::store(&self.0, settings.secrets, secrets).await?;
         self.propose(command).await?;
-        self.check_repository(name).await
+        self.check_from_all_hosts(name).await
     }
 
     async fn remove_repository(&self, name: &str, request: RemoveRepository) -> Result<RepositoryView, ApiError> {
@@ -98,6 +98,14 @@ impl Repositories for DaemonApiService {
                 "keep a copy (`pollux repo key {name}`) and confirm it (`pollux repo confirm {name}`), or add --force"
             );
             return Err(ApiError::new(ErrorCode::DataLossRisk, message).todo(todo));
+        }
+
+        // Afterwards nobody has the key from which a damaged key file can be rewritten.
+        if !request.force
+            && let Err(error) = self.check_recovery_key(repository).await
+            && error.code == ErrorCode::BackupDamaged
+        {
+            return Err(ApiError::new(ErrorCode::DataLossRisk, error.message).todo("repair it first, or add --force"));
         }
         self.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
         Ok(views::repository(&state, repository))
@@ -127,6 +135,14 @@ impl Repositories for DaemonApiService {
         }
         let state = self.applied();
         let old = find_repository(&state, name)?;
+        match self.check_recovery_key(old).await {
+            Ok(None) => {}
+            Ok(Some(repaired)) => tracing::warn!(repaired, "the recovery key opens its repository again"),
+            // The copy is right even if the storage is out of reach. The daily verification checks the rest.
+            Err(error) if error.code == ErrorCode::RepositoryUnavailable => {}
+            Err(error) => return Err(error),
+        }
+
         let (expect, settings) =
             (Box::new(old.settings.clone()), RepositorySettings { key_confirmed: true, ..old.settings.clone() });
         self.propose(BackupCommand::ChangeRepository { repository: old.id, expect, settings }.into()).await?;
@@ -135,28 +151,69 @@ impl Repositories for DaemonApiService {
     }
 
     async fn check_repository(&self, name: &str) -> Result<RepositoryCheckView, ApiError> {
-        let (state, down, index) = (self.state().await, self.down().await, self.consensus().watch().borrow().applied);
-        let repository = find_repository(&state, name)?;
-        let hosts: Vec<_> = state.hosts().map(|node| (node.id, node.name.clone(), down.contains(&node.id))).collect();
-        let checks = hosts.into_iter().map(|(id, node, is_down)| async move {
-            let reply = if is_down {
-                None
-            } else {
-                rpc_client::query(&self.0, id, ask::CheckRepository(repository.id, index)).await
-            };
-            let error = reply
-                .map_or_else(|| Some(format!("{node} does not respond")), |it| it.err().map(|error| error.message));
-            RepositoryHostCheck { node, error }
-        });
-        Ok(RepositoryCheckView {
-            hosts: join_all(checks).await,
-            repository: views::repository(&state, repository),
-            recovery_key: None,
-        })
+        let repository = find_repository(&*self.state().await, name)?.clone();
+        // First, since it may repair the file that the hosts open.
+        let key_check = if self.0.is_witness() { Ok(None) } else { self.check_recovery_key(&repository).await };
+        let mut view = self.check_from_all_hosts(name).await?;
+
+        match key_check {
+            Ok(repaired) => view.warnings.extend(repaired),
+            Err(error) => {
+                let own = view.hosts.iter_mut().find(|host| host.node == self.0.identity.name());
+                if let Some(own) = own {
+                    own.error.get_or_insert(error.message);
+                }
+            }
+        }
+        Ok(view)
     }
 
     async fn prune_repository(&self, name: &str) -> Result<BackupTaskView, ApiError> {
         self.queue_task(find_repository(&*self.state().await, name)?.id, None, BackupWork::Prune).await
+    }
+
+    async fn prune_repository_now(&self, name: &str) -> Result<BackupTaskView, ApiError> {
+        let state = self.state().await;
+        let repository = find_repository(&state, name)?.id;
+        if let Some((volume, _)) = state.restoring_volumes().find(|(_, restore)| restore.repository == repository) {
+            let message = format!("volume {} is being restored from repository {name}", volume.name);
+            return Err(ApiError::new(ErrorCode::OperationInProgress, message)
+                .volume(&volume.name)
+                .todo("wait for that to finish, or prune without --now"));
+        }
+        self.queue_task(repository, None, BackupWork::PruneNow).await
+    }
+
+    async fn repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
+        let state = self.state().await;
+        let repository = find_repository(&state, name)?;
+        let _permit = api_permit(&self.0).await?;
+        let worker = workers::open(&self.0, repository).await?;
+        let mut differences = Inventory { api: self, repository, worker: &worker }.compare().await?;
+
+        // A user with limits has the backups of the VMs that they have now.
+        if !visibility::everything() {
+            differences.missing.retain(|(_, backup)| {
+                state.vm_named(&backup.vm).is_some_and(|vm| visibility::vm(vm) && vm.created <= backup.time)
+            });
+        }
+        Ok(differences.into_view())
+    }
+
+    async fn accept_repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
+        let state = self.state().await;
+        let repository = find_repository(&state, name)?;
+        if repository.settings.read_only {
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
+        }
+
+        let _permit = api_permit(&self.0).await?;
+        let worker = workers::open(&self.0, repository).await?;
+        let inventory = Inventory { api: self, repository, worker: &worker };
+        let differences = inventory.compare().await?;
+        inventory.forget(&differences.missing.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await?;
+        let deleted = worker.delete_damaged_snapshots().await.map_err(|error| worker_error(&self.0, name, &error))?;
+        Ok(RepositoryLossView { damaged_files: deleted, ..differences.into_view() })
     }
 
     async fn verify_repository(&self, name: &str, request: VerifyRepository) -> Result<BackupTaskView, ApiError> {
@@ -204,7 +261,8 @@ impl DaemonApiService {
         given: SetRepository,
         known: Option<RepositorySecrets>,
     ) -> Result<RepositorySecrets, ApiError> {
-        let credentials = s3_credentials(settings, &given, known.as_ref().and_then(|known| known.credentials.as_ref()))?;
+        let credentials =
+            s3_credentials(settings, &given, known.as_ref().and_then(|known| known.credentials.as_ref()))?;
         if given.ca_certificates.as_ref().is_some_and(|pem| pem.len() > CA_BYTES_MAX) {
             return Err(ApiError::invalid(format!("the CA file is larger than {CA_BYTES_MAX} bytes"))
                 .todo("give only the server's CA"));

@@ -16,10 +16,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    backup_task, restore_test,
+    backup_task, maintenance, restore_test,
     task_error::{TaskError, unless_cancelled},
-    views,
-    workers::{self, repository_by_id, worker_error},
+    workers::repository_by_id,
 };
 use crate::api_helpers::{DaemonApiService, proposal};
 
@@ -30,8 +29,6 @@ const REVIEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const REVIEW_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The pause after an interruption, which doubles with each attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Damaged backups that a verification names.
-const NAMED_MAX: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Slot {
@@ -45,28 +42,46 @@ impl Slot {
         match task.work {
             BackupWork::Backup { .. } => Self::Backup,
             BackupWork::Prove { .. } => Self::RestoreTest,
-            BackupWork::Prune | BackupWork::Verify { .. } => Self::Maintenance,
+            BackupWork::Prune | BackupWork::PruneNow | BackupWork::Verify { .. } => Self::Maintenance,
         }
     }
+}
+
+/// An attempt at a task on this host.
+struct RunningTask {
+    slot: Slot,
+    cancel: CancellationToken,
+    /// The period of the repository's object lock when it began, in milliseconds.
+    object_lock_ms: Option<u64>,
+}
+
+fn object_lock_ms(state: &ClusterState, task: &BackupTask) -> Option<u64> {
+    state.backups.repositories.get(&task.repository)?.settings.object_lock_ms
 }
 
 /// Never returns.
 pub(super) async fn run(api: &DaemonApiService) {
     let Some(me) = api.0.volumes().map(pollux_pools::NodeStorage::owner) else { return };
     let (mut applied, mut attempts) = (api.consensus().watch(), JoinSet::new());
-    let mut running = BTreeMap::<BackupTaskId, (Slot, CancellationToken)>::new();
+    let mut running = BTreeMap::<BackupTaskId, RunningTask>::new();
     loop {
         let state = applied.borrow_and_update().state.clone();
         let is_ours = |task: &&BackupTask| task.ended.is_none() && state.backup_task_host(task) == Some(me.node);
-        let lost = running.iter().filter(|(id, _)| state.backups.tasks.get(id).filter(is_ours).is_none());
-        lost.for_each(|(_, (_, cancel))| cancel.cancel());
+        for (id, attempt) in &running {
+            // Under the old period, it would write objects with short locks that later backups take for long ones.
+            let task = state.backups.tasks.get(id).filter(is_ours);
+            if task.is_none_or(|task| object_lock_ms(&state, task) != attempt.object_lock_ms) {
+                attempt.cancel.cancel();
+            }
+        }
         for task in state.backups.tasks.find(BackupTaskTerm::Active).filter(is_ours) {
             let slot = Slot::of(task);
-            let has_room = running.values().filter(|(it, _)| *it == slot).count()
+            let has_room = running.values().filter(|attempt| attempt.slot == slot).count()
                 < if slot == Slot::Backup { BACKUPS_MAX } else { 1 };
             if has_room && !running.contains_key(&task.id) && is_ready(api, &state, task) {
                 let (api, id, cancel) = (DaemonApiService(Arc::clone(&api.0)), task.id, CancellationToken::new());
-                running.insert(id, (slot, cancel.clone()));
+                let object_lock_ms = object_lock_ms(&state, task);
+                running.insert(id, RunningTask { slot, cancel: cancel.clone(), object_lock_ms });
                 attempts.spawn(Box::pin(async move {
                     attempt(&api, me, id, &cancel).await;
                     api.0.backups.progress.lock().remove(&id);
@@ -141,12 +156,6 @@ async fn execute(
     cancel: &CancellationToken,
 ) -> Result<BackupTaskResult, TaskError> {
     let repository = repository_by_id(&api.0, task.repository)?;
-    let failed = |error| worker_error(&api.0, &repository.name, &error);
-    let open = async |phase| {
-        let worker = workers::open_in_background(&api.0, &repository).await?;
-        api.0.backups.set_phase(task.id, phase, 0);
-        Ok::<_, ApiError>(worker)
-    };
     match &task.work {
         BackupWork::Backup { full, .. } => {
             backup_task::run(api, task, &repository, *full, cancel).await.map(BackupTaskResult::BackedUp)
@@ -154,41 +163,11 @@ async fn execute(
         BackupWork::Prove { backup, proof } => {
             restore_test::run(api, task, &repository, (*backup, proof), cancel).await.map(|()| BackupTaskResult::Passed)
         }
-        BackupWork::Prune => {
-            let (used_bytes, deleted_bytes) =
-                unless_cancelled(cancel, async { Ok(open("pruning").await?.prune().await.map_err(failed)?) }).await?;
-            Ok(BackupTaskResult::Pruned { used_bytes, deleted_bytes })
+        BackupWork::Prune | BackupWork::PruneNow => {
+            unless_cancelled(cancel, async { Ok(maintenance::prune(api, task, &repository).await?) }).await
         }
         BackupWork::Verify { percent } => {
-            let found = unless_cancelled(cancel, async {
-                Ok(open("verifying").await?.verify(*percent).await.map_err(failed)?)
-            })
-            .await?;
-            damage_error(&found).map_or(Ok(BackupTaskResult::Passed), |error| Err(error.into()))
+            unless_cancelled(cancel, async { Ok(maintenance::verify(api, task, &repository, *percent).await?) }).await
         }
     }
-}
-
-fn damage_error(found: &pollux_backup::VerifyFindings) -> Option<ApiError> {
-    let (files, backups) = (&found.damaged_files, &found.damaged_backups);
-    let named: Vec<_> = backups
-        .iter()
-        .rev()
-        .take(NAMED_MAX)
-        .map(|it| format!("{} of VM {}", &views::backup_id(it.id)[..8], it.vm))
-        .collect();
-    let more =
-        backups.len().checked_sub(NAMED_MAX + 1).map(|more| format!(" and {} more", more + 1)).unwrap_or_default();
-    let (message, todo) = match (backups.is_empty(), files.first()) {
-        (true, None) => return None,
-        (true, Some(first)) => (
-            format!("damaged files: {}, such as {first}. No listed backup depends on them", files.len()),
-            "check the storage, and delete damaged files in its directory `snapshots`, which stop pruning",
-        ),
-        (false, _) => (
-            format!("these backups have lost data: {}{more}", named.join(", ")),
-            "check the storage; the VMs' next backups resend what their disks still have; delete the backups that stay damaged",
-        ),
-    };
-    Some(ApiError::new(ErrorCode::BackupDamaged, message).todo(todo))
 }

@@ -9,6 +9,7 @@ use pollux_http::blocking;
 use pollux_state::{
     BackupCommand, ClusterState, Command, RecycleBinCommand, UnixMs,
     backup::{BackupJob, BackupRepository, BackupTask, BackupTaskTerm, BackupWork},
+    feature_level::BACKUP_INVENTORY_SINCE,
     limits::UNDELETE_MS,
 };
 
@@ -41,11 +42,7 @@ pub(crate) async fn lead(api: &DaemonApiService) {
 }
 
 fn due_commands(state: &ClusterState, now: UnixMs) -> Vec<Command> {
-    let runs = state
-        .backups
-        .jobs
-        .values()
-        .filter_map(|job| Some(BackupCommand::BeginBackupRun { job: job.id, due: Some(due(job, now)?) }));
+    let runs = state.backups.jobs.values().filter_map(|job| job_step(state, job, now));
     let failed = state.backups.tasks.find(BackupTaskTerm::Failed).filter(|task| needs_retry(state, task, now));
     let retries = failed.map(|task| BackupCommand::RetryBackupTask { task: task.id });
     let maintenance = state.backups.repositories.values().flat_map(|repository| maintenance(state, repository, now));
@@ -54,6 +51,14 @@ fn due_commands(state: &ClusterState, now: UnixMs) -> Vec<Command> {
         state.restoring_volumes().filter_map(|(_, restore)| restore.test).filter(is_over).collect();
     let cleanups = tests.into_iter().filter_map(|task| cleanup_step(state, task).flatten());
     runs.chain(retries).chain(maintenance).map(Command::from).chain(cleanups).chain(purge(state, now)).collect()
+}
+
+/// Begins a run that is due, or sets back a schedule that a wrong clock has advanced.
+fn job_step(state: &ClusterState, job: &BackupJob, now: UnixMs) -> Option<BackupCommand> {
+    if job.is_ahead_of(now) && state.level >= BACKUP_INVENTORY_SINCE {
+        return Some(BackupCommand::RewindBackupJob { job: job.id, expect: job.last_due });
+    }
+    Some(BackupCommand::BeginBackupRun { job: job.id, due: Some(due(job, now)?) })
 }
 
 /// The time of a run that is due. Missed runs become one.
@@ -69,15 +74,14 @@ fn needs_retry(state: &ClusterState, task: &BackupTask, now: UnixMs) -> bool {
     let is_writable = state.backups.repositories.get(&task.repository).is_some_and(|it| !it.settings.read_only);
     let is_wanted = (task.is_backup() && is_running_job) || (task.work == BackupWork::Prune && is_writable);
     let delay = RETRY_DELAYS_MS.get(usize::from(task.retries));
-    let is_due = task.failure().zip(delay).is_some_and(|((at, _), delay)| now.saturating_sub(at) >= *delay);
+    // A failure in the future comes from a wrong clock.
+    let is_due = task.failure().zip(delay).is_some_and(|((at, _), delay)| now.abs_diff(at) >= *delay);
     is_wanted && is_due && !state.backups.tasks_of(task.vm).any(|it| it.id > task.id && it.is_same_series(task))
 }
 
 fn maintenance(state: &ClusterState, repository: &BackupRepository, now: UnixMs) -> Vec<BackupCommand> {
     let is_due = |work: &BackupWork| {
-        let is_same = |task: &&BackupTask| {
-            task.repository == repository.id && std::mem::discriminant(&task.work) == std::mem::discriminant(work)
-        };
+        let is_same = |task: &&BackupTask| task.repository == repository.id && task.work.kind() == work.kind();
         let ends =
             state.backups.tasks_of(None).filter(is_same).map(|task| task.ended.as_ref().map_or(now, |(at, _)| *at));
         // A time in the future comes from a wrong clock.

@@ -3,7 +3,7 @@
 use pollux_api::{
     ApiError, BackupReportView, BackupTaskKind, BackupTaskState, BackupTaskView, BackupView, ErrorCode, RepositoryView,
 };
-use pollux_backup::BackupInfo;
+use pollux_backup::{BackupInfo, PruneResult};
 use pollux_state::{
     ClusterState,
     backup::{BackupReport, BackupRepository, BackupTask, BackupTaskResult, BackupWork, RepositorySettings},
@@ -19,7 +19,7 @@ pub(super) fn repository(state: &ClusterState, repository: &BackupRepository) ->
     let RepositorySettings { location, key_confirmed, read_only, object_lock_ms: lock_ms, as_of, timeout_ms, .. } =
         repository.settings.clone();
     let mut maintenance = state.backups.tasks_of(None).filter(|task| task.repository == repository.id);
-    let used_bytes = maintenance.find_map(|task| Some(pruned(task)?.0));
+    let used_bytes = maintenance.find_map(|task| Some(pruned(task)?.used_bytes));
     let BackupRepository { locked_until, added, .. } = *repository;
     RepositoryView {
         name: repository.name.clone(),
@@ -35,10 +35,11 @@ pub(super) fn repository(state: &ClusterState, repository: &BackupRepository) ->
     }
 }
 
-/// The bytes in use and those deleted, after a prune.
-fn pruned(task: &BackupTask) -> Option<(u64, u64)> {
-    let Some((_, BackupTaskResult::Pruned { used_bytes, deleted_bytes })) = task.ended else { return None };
-    Some((used_bytes, deleted_bytes))
+fn pruned(task: &BackupTask) -> Option<PruneResult> {
+    let Some((_, BackupTaskResult::Pruned { used_bytes, deleted_bytes, pending_bytes })) = task.ended else {
+        return None;
+    };
+    Some(PruneResult { used_bytes, deleted_bytes, pending_bytes: pending_bytes.unwrap_or_default() })
 }
 
 pub(super) fn backup(repository: &str, info: BackupInfo) -> BackupView {
@@ -60,7 +61,7 @@ pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
     let (kind, backup) = match task.work {
         BackupWork::Backup { .. } => (BackupTaskKind::Backup, task.report().map(|report| report.backup)),
         BackupWork::Prove { backup, .. } => (BackupTaskKind::Prove, Some(backup)),
-        BackupWork::Prune => (BackupTaskKind::Prune, None),
+        BackupWork::Prune | BackupWork::PruneNow => (BackupTaskKind::Prune, None),
         BackupWork::Verify { .. } => (BackupTaskKind::Verify, None),
     };
     let (what, vm) = (state.describe_backup_task(task), task.vm.map(|vm| vm_name(state, vm)));
@@ -98,7 +99,8 @@ pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
         progress: None,
         backup: backup.map(backup_id),
         report: task.report().map(report),
-        deleted_bytes: pruned(task).map(|(_, deleted)| deleted),
+        deleted_bytes: pruned(task).map(|result| result.deleted_bytes),
+        pending_bytes: pruned(task).map(|result| result.pending_bytes),
         error: error.map(|error| vm.iter().fold(error, ApiError::vm)),
         what,
         vm,

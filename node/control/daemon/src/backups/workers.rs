@@ -10,7 +10,7 @@ use tokio::sync::SemaphorePermit;
 
 use super::secrets;
 use crate::{
-    api_helpers::{refusal_error, reject_on_witness, wait_applied},
+    api_helpers::{refusal_error, reject_on_witness},
     daemon_context::DaemonContext,
     name_list_format::format_names,
     name_lookup::not_found,
@@ -49,25 +49,46 @@ pub(super) fn access(
     ca_certificates: Option<String>,
 ) -> RepositoryAccess {
     let RepositorySettings { location, object_lock_ms, as_of, timeout_ms, .. } = settings.clone();
-    RepositoryAccess { location, credentials, ca_certificates, object_lock_ms, as_of, timeout_ms, cache: None }
+    RepositoryAccess {
+        location,
+        credentials,
+        ca_certificates,
+        object_lock_ms,
+        as_of,
+        timeout_ms,
+        cache: None,
+        repairs: false,
+    }
 }
 
 /// Starts a worker that has opened the repository.
 pub(super) async fn open(daemon: &DaemonContext, repository: &BackupRepository) -> Result<BackupWorker, ApiError> {
+    start(daemon, repository, false).await
+}
+
+/// The same, for a worker that rewrites damaged files unless the repository is read-only.
+pub(super) async fn open_for_repairs(
+    daemon: &DaemonContext,
+    repository: &BackupRepository,
+) -> Result<BackupWorker, ApiError> {
+    start(daemon, repository, !repository.settings.read_only).await
+}
+
+async fn start(daemon: &DaemonContext, repository: &BackupRepository, repairs: bool) -> Result<BackupWorker, ApiError> {
     reject_on_witness(daemon, "use a backup repository")?;
     let RepositorySecrets { keys, credentials, ca_certificates } = secrets::fetch(daemon, repository).await?;
     let cache = Some(secrets::cache_path(daemon, repository.id));
-    let access = RepositoryAccess { cache, ..access(&repository.settings, credentials, ca_certificates) };
+    let access = RepositoryAccess { cache, repairs, ..access(&repository.settings, credentials, ca_certificates) };
     let opened = daemon.backups.program.open(access, OpenWith::Keys(Box::new(keys))).await;
     Ok(opened.map_err(|error| worker_error(daemon, &repository.name, &error))?.0)
 }
 
-/// The same for a backup, a prune or a verification, which guests need not wait for.
+/// Starts a worker for a backup, a prune or a verification, which guests need not wait for.
 pub(super) async fn open_in_background(
     daemon: &DaemonContext,
     repository: &BackupRepository,
 ) -> Result<BackupWorker, ApiError> {
-    let worker = open(daemon, repository).await?;
+    let worker = open_for_repairs(daemon, repository).await?;
     let lowered = worker.run_in_background(&daemon.backups.cgroup).await;
     lowered.map(|()| worker).map_err(|error| worker_error(daemon, &repository.name, &error))
 }
@@ -75,13 +96,6 @@ pub(super) async fn open_in_background(
 /// Waits until an API request may start a worker.
 pub(super) async fn api_permit(daemon: &DaemonContext) -> Result<SemaphorePermit<'_>, ApiError> {
     daemon.backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))
-}
-
-/// Opens a repository from this host, once that has applied the log up to `index`.
-pub(crate) async fn check_repository(daemon: &DaemonContext, id: RepositoryId, index: u64) -> Result<(), ApiError> {
-    wait_applied(daemon, index).await?;
-    let (repository, _permit) = (repository_by_id(daemon, id)?, api_permit(daemon).await?);
-    open(daemon, &repository).await.map(drop)
 }
 
 pub(super) fn worker_error(daemon: &DaemonContext, repository: &str, error: &WorkerError) -> ApiError {
@@ -100,6 +114,9 @@ pub(super) fn worker_error(daemon: &DaemonContext, repository: &str, error: &Wor
     let converted = ApiError::new(code, format!("repository {repository}, on {node}: {error}")).node(node);
     if error.kind == WorkerErrorKind::Damaged {
         return converted.todo(format!("find the affected backups: `pollux repo verify {repository} --read 100`"));
+    }
+    if error.kind == WorkerErrorKind::Full {
+        return converted.todo(format!("`pollux repo prune {repository} --now` frees that of deleted backups at once"));
     }
     converted
 }

@@ -166,6 +166,8 @@ rpcs! {
     RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again;
     /// Opens a repository as of this log index.
     CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again;
+    /// The same, and finds the hazards of its location there.
+    InspectRepository(id: RepositoryId, index: u64) -> Result<Vec<pollux_backup::LocationHazard>, ApiError>, REPOSITORY_MS_MAX, Again;
     /// The progress of a backup task that the node runs.
     BackupProgress(task: BackupTaskId) -> Option<pollux_api::BackupTaskProgress>, RPC_MS_MAX, Again;
     /// Asks the guest agent of a restore test.

@@ -161,6 +161,9 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
         RpcRequest::CheckRepository(id, index) => {
             json::<ask::CheckRepository>(&Box::pin(backups::check_repository(daemon, id, index)).await)
         }
+        RpcRequest::InspectRepository(id, index) => {
+            json::<ask::InspectRepository>(&Box::pin(backups::inspect_repository(daemon, id, index)).await)
+        }
         RpcRequest::BackupProgress(task) => json::<ask::BackupProgress>(&daemon.backups.progress(task)),
         RpcRequest::ProbeGuest(vm, probe) => {
             json::<ask::ProbeGuest>(&backups::probe_local_guest(daemon, vm, &probe).await)

@@ -1,11 +1,18 @@
 //! Finds the backup that a user means.
 
 use clap::Args;
-use pollux_api::{ApiError, BackupView, ErrorCode};
+use pollux_api::{ApiError, BackupView, ErrorCode, RepositoryLossView};
 use pollux_http::client::ApiClient;
 
-use super::times::point_in_time;
-use crate::{exit::CliError, output::format_time};
+use super::{describe, describe_missing, short, times::point_in_time};
+use crate::{
+    dry_run::is_unsupported,
+    exit::CliError,
+    output::{format_time, note, now_ms, pluralize},
+};
+
+/// The time by which a backup may be ahead of this machine's clock, in milliseconds.
+const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 
 /// A backup: by default the VM's newest.
 #[derive(Debug, Args)]
@@ -30,10 +37,7 @@ pub(super) async fn list(
     vm: Option<&str>,
     from: Option<String>,
 ) -> Result<Vec<BackupView>, CliError> {
-    let names = match from {
-        Some(name) => vec![name],
-        None => client.repositories().await?.into_iter().map(|it| it.name).collect(),
-    };
+    let names = repository_names(client, from).await?;
     let mut all = Vec::new();
     for name in &names {
         let found = match vm {
@@ -48,10 +52,81 @@ pub(super) async fn list(
     Ok(all)
 }
 
+async fn repository_names(client: &ApiClient, from: Option<String>) -> Result<Vec<String>, CliError> {
+    match from {
+        Some(name) => Ok(vec![name]),
+        None => Ok(client.repositories().await?.into_iter().map(|repository| repository.name).collect()),
+    }
+}
+
+/// The backups that one repository or each has lost, with its name.
+async fn losses(client: &ApiClient, from: Option<String>) -> Result<Vec<(String, RepositoryLossView)>, CliError> {
+    let mut all = Vec::new();
+    for name in repository_names(client, from).await? {
+        match client.repository_loss(&name).await {
+            Ok(loss) => all.push((name, loss)),
+            Err(error) if is_unsupported(&error) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(all)
+}
+
+/// Says so if a list of backups lacks some.
+pub(super) async fn warn_of_losses(client: &ApiClient, vm: Option<&str>, from: Option<String>) -> Result<(), CliError> {
+    for (name, loss) in losses(client, from).await? {
+        let missing = loss.missing.iter().filter(|backup| vm.is_none_or(|vm| vm == backup.vm)).count();
+        if missing > 0 {
+            let backups = pluralize(missing as u64, "backup");
+            note(&format!("warning: repository {name} has lost {backups}; see `pollux repo verify {name}`"));
+        }
+        if !loss.damaged_files.is_empty() {
+            let files = pluralize(loss.damaged_files.len() as u64, "damaged snapshot file");
+            note(&format!("warning: repository {name} has {files}; see `pollux repo verify {name}`"));
+        }
+    }
+    Ok(())
+}
+
 impl BackupChoice {
+    /// The backup with the ID, or else the newest. It is an error if that may not be the one that the user expects.
     pub(super) async fn find(&self, client: &ApiClient) -> Result<BackupView, CliError> {
         let mut matching = self.matching(client).await?;
-        matching.pop().ok_or_else(|| self.not_found())
+        let newest = matching.pop();
+        if self.id.is_some() {
+            return newest.ok_or_else(|| self.not_found());
+        }
+
+        for (repository, loss) in losses(client, self.from.clone()).await? {
+            if let Some(what) = self.newer_loss(&repository, &loss, newest.as_ref()) {
+                let todo = match &newest {
+                    Some(newest) => format!("for the {}, add --id {}", describe(newest), short(&newest.id)),
+                    None => format!("there is no other; see `pollux repo verify {repository}`"),
+                };
+                return Err(ApiError::new(ErrorCode::BackupDamaged, what).vm(&self.vm).todo(todo).into());
+            }
+        }
+
+        let newest = newest.ok_or_else(|| self.not_found())?;
+        if newest.time > now_ms().saturating_add(CLOCK_SKEW_MS_MAX) && !matching.is_empty() {
+            let what = format!("the {} is dated in the future, so another may be newer", describe(&newest));
+            let todo = format!("check the clocks, and choose with --id; see `pollux backup list {}`", self.vm);
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, what).vm(&self.vm).todo(todo).into());
+        }
+        Ok(newest)
+    }
+
+    /// Describes a lost backup that is, or may be, a better match than `newest`.
+    fn newer_loss(&self, repository: &str, loss: &RepositoryLossView, newest: Option<&BackupView>) -> Option<String> {
+        let is_better =
+            |time: u64| self.at.is_none_or(|at| time <= at) && newest.is_none_or(|newest| newest.time < time);
+        if let Some(lost) = loss.missing.iter().rfind(|backup| backup.vm == self.vm && is_better(backup.time)) {
+            return Some(format!("repository {repository} has lost the {}", describe_missing(lost)));
+        }
+
+        // The cluster knows the content of a damaged file only if it misses a backup for each.
+        let file = loss.damaged_files.first().filter(|_| loss.damaged_files.len() > loss.missing.len())?;
+        Some(format!("{file} in repository {repository} is damaged, and may be the newest backup of VM {}", self.vm))
     }
 
     /// The same, if the user has left no doubt about it.

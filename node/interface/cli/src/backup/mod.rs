@@ -8,7 +8,7 @@ pub(crate) mod tasks;
 pub(crate) mod times;
 
 use clap::{Args, Subcommand};
-use pollux_api::{BackupDetailView, BackupTaskKind, BackupView, CreateBackup, ProveBackup};
+use pollux_api::{BackupDetailView, BackupTaskKind, BackupView, CreateBackup, MissingBackupView, ProveBackup};
 
 use self::{
     choice::BackupChoice,
@@ -124,7 +124,8 @@ pub(crate) async fn run(context: &CliContext, verb: BackupSubcommand) -> Result<
             create(context, &CreateBackup { vm, repository: to, full, prove }, wait).await
         }
         BackupSubcommand::List { vm, from } => {
-            show(format, &choice::list(client, vm.as_deref(), from).await?, |all| backup_table(all))
+            show(format, &choice::list(client, vm.as_deref(), from.clone()).await?, |all| backup_table(all))?;
+            choice::warn_of_losses(client, vm.as_deref(), from).await
         }
         BackupSubcommand::Show(choice) => {
             let backup = choice.find(client).await?;
@@ -180,6 +181,11 @@ fn short(id: &str) -> &str {
 
 /// `backup 3fa1c2d4 of VM web from 2026-12-20T02:00:00Z`.
 fn describe(backup: &BackupView) -> String {
+    format!("backup {} of VM {} from {}", short(&backup.id), printable(&backup.vm), format_time(backup.time))
+}
+
+/// The same for one that is gone.
+pub(crate) fn describe_missing(backup: &MissingBackupView) -> String {
     format!("backup {} of VM {} from {}", short(&backup.id), printable(&backup.vm), format_time(backup.time))
 }
 

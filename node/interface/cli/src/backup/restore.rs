@@ -29,7 +29,7 @@ pub(crate) struct RestoreArgs {
     /// The name of the new VM; by default the old one.
     #[arg(long = "as", value_name = "NEW")]
     name: Option<String>,
-    /// Give it new MAC addresses and a new UUID, so that it can exist beside its original.
+    /// Give it new MAC addresses, a new UUID and a new cloud-init instance ID, so that it can exist beside its original.
     #[arg(long)]
     new_identity: bool,
     /// Start it at once, and return while its data arrives.

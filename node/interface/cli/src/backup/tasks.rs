@@ -60,7 +60,15 @@ fn result_details(task: &BackupTaskView) -> String {
                 if report.quiesced { ", file systems frozen" } else { "" }
             )
         }
-        (None, Some(deleted), _) => format!("{} deleted", bytes(deleted)),
+        (None, Some(deleted), _) => match task.pending_bytes {
+            None | Some(0) => format!("{} deleted", bytes(deleted)),
+            Some(pending) => format!(
+                "{} deleted; {} stay for up to a day, until a later prune or `pollux repo prune {} --now`",
+                bytes(deleted),
+                bytes(pending),
+                task.repository
+            ),
+        },
         (None, None, BackupTaskKind::Verify) => "no damage found".to_owned(),
         (None, None, _) => String::new(),
     }

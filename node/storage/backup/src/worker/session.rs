@@ -1,24 +1,28 @@
 //! Executes the daemon's requests on one repository.
 
-use std::{ops::Range, sync::OnceLock, time::Duration};
+use std::{ops::Range, path::PathBuf, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use parking_lot::RwLock;
 use pollux_mirror::VolumeChunkSet;
 use pollux_repository::{
-    Backup, BackupId, BackupMetadata, BackupWriter, DELETION_DELAY, DiskWriter, RecoveryKey, Repository,
-    RepositoryError, RetentionPolicy, S3Options, StoreError, StoreOptions, longest_file_wait,
+    Backup, BackupId, BackupMetadata, BackupWriter, DELETION_DELAY, DiskWriter, PruneReport, RecoveryKey, Repository,
+    RepositoryError, RepositoryLocation, RetentionPolicy, S3Options, StoreError, StoreOptions, longest_file_wait,
 };
 use pollux_state::UnixMs;
 use pollux_wire::rpc_error_codes::error_chain;
 use serde::Serialize;
 
-use super::reading::{HARDWARE_FILE, OpenBackup};
+use super::{
+    location_hazards,
+    reading::{HARDWARE_FILE, OpenBackup},
+    verification::Verifier,
+};
 use crate::{
     protocol::{
-        BackupFiles, BackupInfo, BackupList, BackupPlan, OpenWith, RepositoryAccess, RepositoryKeys, Request,
-        VerifyFindings, WorkerError, WorkerErrorKind,
+        BackupFiles, BackupInfo, BackupList, BackupPlan, LocationHazard, OpenWith, PruneResult, RepositoryAccess,
+        RepositoryKeys, Request, WorkerError, WorkerErrorKind,
     },
     schedule::time_zone,
 };
@@ -29,7 +33,8 @@ const NEEDED_RUNS_MAX: usize = 65_536;
 #[derive(Default)]
 pub(super) struct Session {
     timeout: OnceLock<Duration>,
-    repository: OnceLock<Repository>,
+    location: OnceLock<RepositoryLocation>,
+    verifier: OnceLock<Verifier>,
     writer: RwLock<Option<BackupWriter>>,
     backup: OnceLock<OpenBackup>,
 }
@@ -45,7 +50,8 @@ fn reply(value: impl Serialize) -> Result<Reply, WorkerError> {
 
 impl Session {
     pub(super) fn execute(&self, request: Request, data: &[u8]) -> Result<Reply, WorkerError> {
-        let repository = || self.repository.get().ok_or_else(|| invalid("no repository is open"));
+        let verifier = || self.verifier.get().ok_or_else(|| invalid("no repository is open"));
+        let repository = || verifier().map(|verifier| &verifier.repository);
         match request {
             Request::Open(access, with) => reply(self.open(*access, with)?),
             Request::RunInBackground { cgroup } => {
@@ -61,34 +67,32 @@ impl Session {
                 reply(BackupList { backups: backups.map(info).collect(), damaged_files: catalog.damaged_files })
             }
             Request::Begin { vm_identity, last, disks } => {
+                verifier()?.ensure_key_file()?;
                 reply(self.begin(repository()?, &vm_identity, last, &disks)?)
             }
             Request::Write { disk, range } => reply(self.write(&disk, &range, data)?),
             Request::Commit(info, files) => reply(self.commit(info, &files)?),
-            Request::Expire { job, keep, zone, spared } => {
-                let (policy, zone) =
-                    (keep.parse::<RetentionPolicy>().map_err(invalid)?, time_zone(&zone).map_err(invalid)?);
-                let spared: Vec<_> = spared.into_iter().map(BackupId).collect();
-                let expired = policy.expired(&repository()?.catalog()?.backups, &job, &zone, Timestamp::now(), &spared);
-                reply(if expired.is_empty() { Ok(()) } else { repository()?.delete_backups(&expired) }?)
+            Request::Expired { job, keep, zone, now, spared } => {
+                let policy: RetentionPolicy = keep.parse().map_err(invalid)?;
+                let zone = time_zone(&zone).map_err(invalid)?;
+                let backups = repository()?.catalog()?.backups;
+                let expired = policy.expired(&backups, &job, &zone, timestamp(now)?, &backup_ids(spared));
+                reply(expired.iter().map(|id| id.0).collect::<Vec<_>>())
             }
             Request::ExtendLock { until } => {
                 reply(repository()?.extend_object_lock(until.map(timestamp).transpose()?)?.map(unix_ms))
             }
-            Request::Delete(id) => reply(repository()?.delete_backups(&[BackupId(id)])?),
+            Request::Delete(ids) => reply(repository()?.delete_backups(&backup_ids(ids))?),
+            Request::DeleteDamagedSnapshots => reply(repository()?.delete_damaged_snapshots()?),
             Request::MarkProven(id) => reply(repository()?.mark_proven(BackupId(id))?),
-            Request::Prune => {
-                let report = repository()?.prune(DELETION_DELAY)?;
-                reply((report.used_bytes, report.deleted_bytes))
+            Request::Prune { now } => {
+                let report = if now { repository()?.prune_now() } else { repository()?.prune(DELETION_DELAY) };
+                let PruneReport { used_bytes, deleted_bytes, pending_bytes } = report?;
+                reply(PruneResult { used_bytes, deleted_bytes, pending_bytes })
             }
-            Request::Verify { percent } => {
-                let (report, catalog) = (repository()?.verify(percent)?, repository()?.catalog()?);
-                let damaged = catalog.backups.iter().filter(|it| report.damaged_backups.contains(&it.metadata.id));
-                reply(VerifyFindings {
-                    damaged_backups: damaged.map(info).collect(),
-                    damaged_files: report.damaged_files,
-                })
-            }
+            Request::CheckRecoveryKey => reply(verifier()?.check_recovery_key()?),
+            Request::LocationHazards { pools } => reply(self.location_hazards(pools)?),
+            Request::Verify { percent } => reply(verifier()?.verify(percent)?),
             Request::OpenBackup(id) => {
                 let backup = repository()?.catalog()?.backups.into_iter().find(|it| it.metadata.id.0 == id);
                 let gone = || WorkerError::new(WorkerErrorKind::NoSuchBackup, format!("it has no backup {id:016x}"));
@@ -122,25 +126,53 @@ impl Session {
     }
 
     fn open(&self, access: RepositoryAccess, with: OpenWith) -> Result<RepositoryKeys, WorkerError> {
-        let RepositoryAccess { location, credentials, ca_certificates, object_lock_ms, as_of, timeout_ms, cache } =
-            access;
+        let RepositoryAccess {
+            location,
+            credentials,
+            ca_certificates,
+            object_lock_ms,
+            as_of,
+            timeout_ms,
+            cache,
+            repairs,
+        } = access;
         let timeout = *self.timeout.get_or_init(|| Duration::from_millis(timeout_ms));
         let (object_lock, as_of) = (object_lock_ms.map(Duration::from_millis), as_of.map(timestamp).transpose()?);
         let s3 = credentials.map(|credentials| S3Options { credentials, ca_certificates, object_lock, as_of, timeout });
         let cache = cache.filter(|cache| std::fs::create_dir_all(cache).is_ok());
         let options = StoreOptions { location: location.parse().map_err(invalid)?, s3, cache };
-        let (repository, recovery) = match with {
+        self.location.get_or_init(|| options.location.clone());
+
+        let mut is_config_rewritten = false;
+        let (repository, recovery_key) = match with {
             OpenWith::NewKey => {
                 let key = RecoveryKey::generate();
                 (Repository::create(&options, &key)?, key)
             }
             OpenWith::RecoveryKey(typed) => Repository::recover(&options, &RecoveryKey::from_input(&typed))?,
+            OpenWith::Keys(keys) if repairs => {
+                let (repository, is_rewritten) = Repository::open_and_repair(&options, &keys.master)?;
+                is_config_rewritten = is_rewritten;
+                (repository, RecoveryKey::from_input(&keys.recovery))
+            }
             OpenWith::Keys(keys) => {
                 (Repository::open(&options, &keys.master)?, RecoveryKey::from_input(&keys.recovery))
             }
         };
-        let master = self.repository.get_or_init(|| repository).key().clone();
-        Ok(RepositoryKeys { recovery: recovery.expose().into(), master })
+        if is_config_rewritten {
+            tracing::warn!("the repository's config file was damaged, and was rewritten; check its storage");
+        }
+
+        let keys = RepositoryKeys { recovery: recovery_key.expose().into(), master: repository.key().clone() };
+        self.verifier.get_or_init(|| Verifier { repository, recovery_key, repairs, is_config_rewritten });
+        Ok(keys)
+    }
+
+    fn location_hazards(&self, pools: Vec<(String, PathBuf)>) -> Result<Vec<LocationHazard>, WorkerError> {
+        let Some(RepositoryLocation::Directory(directory)) = self.location.get() else { return Ok(Vec::new()) };
+        location_hazards::find(directory, pools).map_err(|error| {
+            WorkerError::new(WorkerErrorKind::Unavailable, format!("cannot examine {}: {error}", directory.display()))
+        })
     }
 
     fn begin(
@@ -187,7 +219,11 @@ impl Session {
     }
 }
 
-fn info(backup: &Backup) -> BackupInfo {
+fn backup_ids(ids: Vec<u64>) -> Vec<BackupId> {
+    ids.into_iter().map(BackupId).collect()
+}
+
+pub(super) fn info(backup: &Backup) -> BackupInfo {
     let BackupMetadata { id, vm, vm_uuid: vm_identity, job, time, quiesced } = backup.metadata.clone();
     let Backup { proven, disk_bytes, added_bytes, .. } = *backup;
     BackupInfo { id: id.0, vm, vm_identity, job, time: unix_ms(time), quiesced, proven, disk_bytes, added_bytes }

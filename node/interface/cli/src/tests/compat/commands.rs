@@ -163,6 +163,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("volume replica remove", "volume"),
     ("volume show", "volume"),
     ("volume verify", "verification"),
+    ("repo accept-loss", "repository-loss"),
     ("repo add", "repository-check"),
     ("repo check", "repository-check"),
     ("repo confirm", "repository"),

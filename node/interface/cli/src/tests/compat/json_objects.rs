@@ -223,6 +223,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("recycle-bin", JsonShape::of::<RecycleBinView>()),
         ("repository", JsonShape::of::<RepositoryView>()),
         ("repository-check", JsonShape::of::<RepositoryCheckView>()),
+        ("repository-loss", JsonShape::of::<pollux_api::RepositoryLossView>()),
         ("restored-vm", JsonShape::of::<RestoredVmView>()),
         ("bulk-result", JsonShape::of::<BulkResult>()),
         ("image", JsonShape::of::<ImageView>()),

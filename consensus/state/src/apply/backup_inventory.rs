@@ -1,0 +1,67 @@
+//! Records the backups that each repository must have (ADR 0064).
+
+use super::{ApplyResult, LogEntryApplier};
+use crate::{
+    backup::{BackupInventory, BackupTask, RecordedBackup, RepositoryId},
+    command::{ApplyOutcome, Refusal},
+    feature_level::BACKUP_INVENTORY_SINCE,
+    limits::{INVENTORY_BACKUPS_MAX, NAME_MAX},
+    text_sanitizing::{clip, sanitize},
+};
+
+impl LogEntryApplier<'_> {
+    /// Records the backup that a task has made, if any.
+    pub(super) fn record_backup(&mut self, task: &BackupTask) -> Result<(), Refusal> {
+        let vm = task.vm.and_then(|vm| self.state.vms.get(&vm));
+        let (Some(vm), Some(report)) = (vm, task.report()) else { return Ok(()) };
+        if self.state.level < BACKUP_INVENTORY_SINCE {
+            return Ok(());
+        }
+
+        let recorded = RecordedBackup { vm: vm.spec.name.clone(), time: report.time };
+        let is_full = self.state.backups.recorded_backups() >= INVENTORY_BACKUPS_MAX;
+        let backups = &mut self.inventory_mut(task.repository)?.backups;
+        backups.insert(report.backup, recorded);
+        if is_full && let Some((&oldest, _)) = backups.iter().min_by_key(|(_, backup)| backup.time) {
+            backups.remove(&oldest);
+        }
+        Ok(())
+    }
+
+    pub(super) fn adopt_backups(
+        &mut self,
+        id: RepositoryId,
+        expect: u64,
+        found: &[(u64, RecordedBackup)],
+    ) -> ApplyResult {
+        // Otherwise a backup that was deleted since the listing would count as vanished.
+        if self.writable_repository(id)?.inventory.version != expect {
+            return Err(Refusal::backup("backups were deleted since the repository was listed"));
+        }
+        if self.state.backups.recorded_backups() + found.len() > INVENTORY_BACKUPS_MAX {
+            return Err(Refusal::full("recorded backups", INVENTORY_BACKUPS_MAX));
+        }
+
+        let inventory = self.inventory_mut(id)?;
+        for (backup, RecordedBackup { vm, time }) in found {
+            // Another program may have written the name.
+            inventory.backups.insert(*backup, RecordedBackup { vm: clip(&sanitize(vm), NAME_MAX), time: *time });
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn forget_backups(&mut self, id: RepositoryId, backups: &[u64]) -> ApplyResult {
+        self.writable_repository(id)?;
+        let inventory = self.inventory_mut(id)?;
+        for backup in backups {
+            inventory.backups.remove(backup);
+        }
+        inventory.version += 1;
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn inventory_mut(&mut self, id: RepositoryId) -> Result<&mut BackupInventory, Refusal> {
+        let repository = self.state.backups.repositories.get_mut(&id).ok_or(Refusal::NoSuchRepository)?;
+        Ok(&mut repository.inventory)
+    }
+}

@@ -1,0 +1,137 @@
+//! Compares a repository with the log's inventory of its backups, and deletes backups from both (ADR 0064).
+
+use std::collections::BTreeSet;
+
+use pollux_api::{ApiError, MissingBackupView, RepositoryLossView};
+use pollux_backup::{BackupList, BackupWorker};
+use pollux_http::blocking;
+use pollux_state::{
+    BackupCommand,
+    backup::{BackupInventory, BackupRepository, RecordedBackup},
+    feature_level::BACKUP_INVENTORY_SINCE,
+    limits::INVENTORY_BACKUPS_MAX,
+};
+
+use super::{
+    views::backup_id,
+    workers::{repository_by_id, worker_error},
+};
+use crate::api_helpers::DaemonApiService;
+
+/// Backups that one entry of the log names.
+const BACKUPS_PER_ENTRY: usize = 1024;
+
+/// A repository with a worker that has opened it.
+pub(super) struct Inventory<'a> {
+    pub(super) api: &'a DaemonApiService,
+    pub(super) repository: &'a BackupRepository,
+    pub(super) worker: &'a BackupWorker,
+}
+
+/// The differences between a repository and its inventory.
+pub(super) struct Differences {
+    /// The backups that only the inventory has, oldest first.
+    pub(super) missing: Vec<(u64, RecordedBackup)>,
+    /// The snapshot files that cannot be read.
+    pub(super) damaged_files: Vec<String>,
+    /// The backups that only the repository has, oldest first.
+    unrecorded: Vec<(u64, RecordedBackup)>,
+    /// The inventory's version before the repository was listed.
+    version: u64,
+}
+
+impl Inventory<'_> {
+    pub(super) async fn compare(&self) -> Result<Differences, ApiError> {
+        let first = self.compare_once().await?;
+        if first.missing.is_empty() {
+            return Ok(first);
+        }
+
+        // A listing may miss a snapshot that is being rewritten, and this node may not have heard of a deletion yet.
+        self.api.state().await;
+        let mut second = self.compare_once().await?;
+        blocking(move || {
+            let suspects: BTreeSet<u64> = first.missing.iter().map(|(id, _)| *id).collect();
+            second.missing.retain(|(id, _)| suspects.contains(id));
+            second
+        })
+        .await
+    }
+
+    async fn compare_once(&self) -> Result<Differences, ApiError> {
+        // The inventory first, so that the listing covers every backup in it.
+        let inventory = repository_by_id(&self.api.0, self.repository.id)?.inventory;
+        let list =
+            self.worker.list(None).await.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
+        blocking(move || Differences::between(&inventory, list)).await
+    }
+
+    /// Records the backups that an older version or an earlier cluster has made. What fails is left for the next time.
+    pub(super) async fn adopt(&self, differences: &Differences) {
+        if !self.is_kept() {
+            return;
+        }
+
+        let room = INVENTORY_BACKUPS_MAX.saturating_sub(self.api.applied().backups.recorded_backups());
+        let newest = &differences.unrecorded[differences.unrecorded.len().saturating_sub(room)..];
+        for backups in newest.chunks(BACKUPS_PER_ENTRY) {
+            let repository = self.repository.id;
+            let adopt =
+                BackupCommand::AdoptBackups { repository, expect: differences.version, backups: backups.into() };
+            if let Err(error) = self.api.propose(adopt.into()).await {
+                tracing::info!(repository = self.repository.name, %error, "cannot record the repository's backups yet");
+                return;
+            }
+        }
+    }
+
+    /// Deletes backups, so that nobody takes them for vanished.
+    pub(super) async fn delete(&self, backups: &[u64]) -> Result<(), ApiError> {
+        if backups.is_empty() {
+            return Ok(());
+        }
+
+        self.forget(backups).await?;
+        let deleted = self.worker.delete(backups.into()).await;
+        deleted.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
+        // A verification may have found and adopted them in between.
+        self.forget(backups).await
+    }
+
+    pub(super) async fn forget(&self, backups: &[u64]) -> Result<(), ApiError> {
+        if self.is_kept() {
+            for backups in backups.chunks(BACKUPS_PER_ENTRY) {
+                let forget = BackupCommand::ForgetBackups { repository: self.repository.id, backups: backups.into() };
+                self.api.propose(forget.into()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_kept(&self) -> bool {
+        self.api.applied().level >= BACKUP_INVENTORY_SINCE && !self.repository.settings.read_only
+    }
+}
+
+impl Differences {
+    fn between(inventory: &BackupInventory, list: BackupList) -> Self {
+        let listed: BTreeSet<u64> = list.backups.iter().map(|backup| backup.id).collect();
+        let missing = inventory.backups.iter().filter(|(id, _)| !listed.contains(id));
+        let mut missing: Vec<_> = missing.map(|(id, backup)| (*id, backup.clone())).collect();
+        missing.sort_by_key(|(_, backup)| backup.time);
+
+        let unrecorded = list.backups.into_iter().filter(|backup| !inventory.backups.contains_key(&backup.id));
+        let unrecorded = unrecorded.map(|backup| (backup.id, RecordedBackup { vm: backup.vm, time: backup.time }));
+        Self {
+            missing,
+            damaged_files: list.damaged_files,
+            unrecorded: unrecorded.collect(),
+            version: inventory.version,
+        }
+    }
+
+    pub(super) fn into_view(self) -> RepositoryLossView {
+        let view = |(id, RecordedBackup { vm, time })| MissingBackupView { id: backup_id(id), vm, time };
+        RepositoryLossView { missing: self.missing.into_iter().map(view).collect(), damaged_files: self.damaged_files }
+    }
+}

@@ -1,0 +1,150 @@
+//! Prunes and verifies a repository, and puts the findings into words.
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_backup::{PruneResult, VerifyFindings};
+use pollux_state::{
+    backup::{BackupRepository, BackupTask, BackupTaskResult, BackupWork, RecordedBackup},
+    feature_level::BACKUP_INVENTORY_SINCE,
+};
+
+use super::{
+    inventory::Inventory,
+    views::backup_id,
+    workers::{self, worker_error},
+};
+use crate::api_helpers::DaemonApiService;
+
+/// Backups that a message names. The log keeps only its first few hundred bytes.
+const NAMED_MAX: usize = 3;
+
+pub(super) async fn prune(
+    api: &DaemonApiService,
+    task: &BackupTask,
+    repository: &BackupRepository,
+) -> Result<BackupTaskResult, ApiError> {
+    let name = &repository.name;
+    let worker = workers::open_in_background(&api.0, repository).await?;
+    api.0.backups.set_phase(task.id, "pruning", 0);
+
+    // The data of a vanished backup looks unneeded, but restores again once its snapshot file is back.
+    let inventory = Inventory { api, repository, worker: &worker };
+    let differences = inventory.compare().await?;
+    inventory.adopt(&differences).await;
+    if !differences.missing.is_empty() || !differences.damaged_files.is_empty() {
+        let what = match &differences.damaged_files[..] {
+            [first, ..] => format!("{first} is damaged"),
+            [] => missing_text(&differences.missing),
+        };
+        return Err(
+            ApiError::new(ErrorCode::BackupDamaged, format!("{what}, so nothing was pruned")).todo(loss_remedy(name))
+        );
+    }
+
+    let pruned = worker.prune(task.work == BackupWork::PruneNow).await;
+    let PruneResult { used_bytes, deleted_bytes, pending_bytes } =
+        pruned.map_err(|error| worker_error(&api.0, name, &error))?;
+    let pending_bytes = (api.applied().level >= BACKUP_INVENTORY_SINCE).then_some(pending_bytes);
+    Ok(BackupTaskResult::Pruned { used_bytes, deleted_bytes, pending_bytes })
+}
+
+pub(super) async fn verify(
+    api: &DaemonApiService,
+    task: &BackupTask,
+    repository: &BackupRepository,
+    percent: u8,
+) -> Result<BackupTaskResult, ApiError> {
+    let worker = workers::open_in_background(&api.0, repository).await?;
+    api.0.backups.set_phase(task.id, "verifying", 0);
+    let findings = worker.verify(percent).await.map_err(|error| worker_error(&api.0, &repository.name, &error))?;
+
+    let inventory = Inventory { api, repository, worker: &worker };
+    let differences = inventory.compare().await?;
+    inventory.adopt(&differences).await;
+
+    let has_damaged_snapshots = !differences.damaged_files.is_empty();
+    match damage_error(repository, &findings, &differences.missing, has_damaged_snapshots) {
+        Some(error) => Err(error),
+        None => Ok(BackupTaskResult::Passed),
+    }
+}
+
+/// The worst finding, with its remedy. The next verification reports the others, unless they are repaired.
+fn damage_error(
+    repository: &BackupRepository,
+    findings: &VerifyFindings,
+    missing: &[(u64, RecordedBackup)],
+    has_damaged_snapshots: bool,
+) -> Option<ApiError> {
+    let name = &repository.name;
+    let damage = |what: String, remedy: String| Some(ApiError::new(ErrorCode::BackupDamaged, what).todo(remedy));
+    let unless_read_only = |remedy: String| match repository.settings.read_only {
+        true => "check the storage, and verify it from the cluster that writes to it".to_owned(),
+        false => remedy,
+    };
+
+    if findings.is_key_file_lost {
+        return Some(ApiError::new(ErrorCode::BackupDamaged, lost_key_file_text(name)));
+    }
+    if !missing.is_empty() {
+        return damage(missing_text(missing), loss_remedy(name));
+    }
+    if !findings.damaged_backups.is_empty() {
+        let backups = findings.damaged_backups.iter().map(|backup| (backup.id, backup.vm.as_str()));
+        let remedy = "check the storage; the VMs' next backups resend what their disks still have; delete the backups \
+                      that stay damaged";
+        return damage(
+            format!("these backups have lost data: {}", name_backups(backups)),
+            unless_read_only(remedy.into()),
+        );
+    }
+    if let Some(first) = findings.damaged_files.first() {
+        let files = format!("damaged files: {}, such as {first}", findings.damaged_files.len());
+        if has_damaged_snapshots {
+            return damage(
+                format!("{files}. A backup is lost with each damaged snapshot"),
+                unless_read_only(loss_remedy(name)),
+            );
+        }
+        return damage(
+            format!("{files}. Every listed backup is complete"),
+            unless_read_only("check the storage".into()),
+        );
+    }
+    if !findings.repaired_files.is_empty() {
+        return damage(repaired_files_text(&findings.repaired_files), "check the storage, and verify again".into());
+    }
+    None
+}
+
+pub(super) fn lost_key_file_text(repository: &str) -> String {
+    format!(
+        "its key file is damaged or missing, so the recovery key opens nothing. Do not remove the repository: while the \
+         cluster has it, `pollux repo set {repository} --read-only=no` and `pollux repo check {repository}` rewrite the file"
+    )
+}
+
+pub(super) fn repaired_files_text(files: &[String]) -> String {
+    match files {
+        [only] => format!("{only} was damaged or missing, and is repaired"),
+        _ => format!("{} files were damaged or missing, and are repaired", files.len()),
+    }
+}
+
+fn missing_text(missing: &[(u64, RecordedBackup)]) -> String {
+    let backups = missing.iter().map(|(id, backup)| (*id, backup.vm.as_str()));
+    format!("these backups have vanished or cannot be read: {}", name_backups(backups))
+}
+
+fn loss_remedy(repository: &str) -> String {
+    format!(
+        "put the files back into its directory `snapshots`, or give them up: `pollux repo accept-loss {repository}`"
+    )
+}
+
+/// Names the newest of these backups, which are given oldest first, and counts the others.
+fn name_backups<'a>(backups: impl DoubleEndedIterator<Item = (u64, &'a str)> + ExactSizeIterator) -> String {
+    let others = backups.len().saturating_sub(NAMED_MAX);
+    let named: Vec<_> =
+        backups.rev().take(NAMED_MAX).map(|(id, vm)| format!("{:.8} of VM {vm}", backup_id(id))).collect();
+    if others == 0 { named.join(", ") } else { format!("{} and {others} more", named.join(", ")) }
+}

@@ -1,0 +1,130 @@
+//! Opens a repository from every host, and with its recovery key.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use pollux_api::{ApiError, ErrorCode, RepositoryCheckView, RepositoryHostCheck};
+use pollux_backup::LocationHazard;
+use pollux_state::{
+    backup::{BackupRepository, RepositoryId},
+    feature_level::BACKUP_INVENTORY_SINCE,
+    id::NodeId,
+};
+
+use super::{
+    maintenance::{lost_key_file_text, repaired_files_text},
+    views,
+    workers::{self, api_permit, find_repository, repository_by_id, worker_error},
+};
+use crate::{
+    api_helpers::{DaemonApiService, wait_applied},
+    daemon_context::DaemonContext,
+    name_list_format::format_names,
+    peers::{rpc::ask, rpc_client},
+};
+
+impl DaemonApiService {
+    /// Lets every host open the repository.
+    pub(super) async fn check_from_all_hosts(&self, name: &str) -> Result<RepositoryCheckView, ApiError> {
+        let state = self.state().await;
+        let down = self.down().await;
+        let index = self.consensus().watch().borrow().applied;
+        let repository = find_repository(&state, name)?;
+
+        let nodes: Vec<(NodeId, String)> = state.hosts().map(|node| (node.id, node.name.clone())).collect();
+        let query = async |node: NodeId| {
+            if down.contains(&node) {
+                None
+            } else if state.level >= BACKUP_INVENTORY_SINCE {
+                rpc_client::query(&self.0, node, ask::InspectRepository(repository.id, index)).await
+            } else {
+                let reply = rpc_client::query(&self.0, node, ask::CheckRepository(repository.id, index)).await?;
+                Some(reply.map(|()| Vec::new()))
+            }
+        };
+        let mut queries = Vec::new();
+        for (node, _) in &nodes {
+            queries.push(query(*node));
+        }
+        let replies = join_all(queries).await;
+
+        let mut hosts = Vec::new();
+        let mut hosts_by_hazard: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for ((_, node), reply) in nodes.iter().zip(replies) {
+            let error = match reply {
+                None => Some(format!("{node} does not respond")),
+                Some(Err(error)) => Some(error.message),
+                Some(Ok(hazards)) => {
+                    for hazard in &hazards {
+                        hosts_by_hazard.entry(hazard_text(hazard)).or_default().push(node);
+                    }
+                    None
+                }
+            };
+            hosts.push(RepositoryHostCheck { node: node.clone(), error });
+        }
+
+        let warning = |(hazard, nodes)| format!("on {}, repository {name} {hazard}", format_names("host", nodes));
+        Ok(RepositoryCheckView {
+            repository: views::repository(&state, repository),
+            hosts,
+            recovery_key: None,
+            warnings: hosts_by_hazard.into_iter().map(warning).collect(),
+        })
+    }
+
+    /// Opens the repository as a new cluster would, and repairs what prevents that. Returns a warning if it was damaged.
+    pub(super) async fn check_recovery_key(&self, repository: &BackupRepository) -> Result<Option<String>, ApiError> {
+        let name = &repository.name;
+        let _permit = api_permit(&self.0).await?;
+        let worker = workers::open_for_repairs(&self.0, repository).await?;
+        let findings = worker.check_recovery_key().await.map_err(|error| worker_error(&self.0, name, &error))?;
+
+        if findings.is_key_file_lost {
+            return Err(ApiError::new(
+                ErrorCode::BackupDamaged,
+                format!("repository {name}: {}", lost_key_file_text(name)),
+            ));
+        }
+        if findings.repaired_files.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(format!("repository {name}: {}; check its storage", repaired_files_text(&findings.repaired_files))))
+    }
+}
+
+fn hazard_text(hazard: &LocationHazard) -> String {
+    match hazard {
+        LocationHazard::InMemory => "is in memory (tmpfs or ramfs): a reboot erases all backups".into(),
+        LocationHazard::InsidePool(pool) => {
+            format!("is inside pool {pool}: backups can fill the pool, and are lost together with its volumes")
+        }
+        LocationHazard::BesidePool(pool) => {
+            format!(
+                "shares a file system with pool {pool}: backups can fill the pool, and are lost together with its volumes"
+            )
+        }
+    }
+}
+
+/// Opens a repository from this host, once that has applied the log up to `index`.
+pub(crate) async fn check_repository(daemon: &DaemonContext, id: RepositoryId, index: u64) -> Result<(), ApiError> {
+    inspect_repository(daemon, id, index).await.map(drop)
+}
+
+/// The same, with the hazards of its location on this host.
+pub(crate) async fn inspect_repository(
+    daemon: &DaemonContext,
+    id: RepositoryId,
+    index: u64,
+) -> Result<Vec<LocationHazard>, ApiError> {
+    wait_applied(daemon, index).await?;
+    let repository = repository_by_id(daemon, id)?;
+    let state = daemon.applied();
+    let own_pools = state.pools.values().filter(|pool| pool.node == daemon.identity.node());
+    let pools = own_pools.map(|pool| (pool.name.clone(), pool.path.clone().into())).collect();
+
+    let _permit = api_permit(daemon).await?;
+    let worker = workers::open(daemon, &repository).await?;
+    worker.location_hazards(pools).await.map_err(|error| worker_error(daemon, &repository.name, &error))
+}
