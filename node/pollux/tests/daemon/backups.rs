@@ -136,3 +136,32 @@ fn increment_reads_nothing_and_the_audit_finds_an_untracked_change() {
         |codes| !codes.contains(&"untracked_changes".to_owned()),
     );
 }
+
+#[test]
+fn new_identity_reaches_cloud_init() {
+    let cluster = TestCluster::with_pool();
+    let image = cluster.dir().join("cloud.raw");
+    let config = cluster.dir().join("user-data");
+    fs::write(&image, vec![1; 2 * MIB]).unwrap();
+    fs::write(&config, "#cloud-config\nruncmd: [setup]\n").unwrap();
+    let create = format!("vm create web --image {} --format raw --cloud-init {}", image.display(), config.display());
+    let original = cluster.json(&format!("{create} --nic br0 --no-start"));
+    cluster.add_vault("");
+    cluster.run("backup create web").success();
+    let seed = |vm: &str| {
+        let volume = cluster.names("volume list").into_iter().find(|name| name.starts_with(&format!("{vm}-")));
+        String::from_utf8_lossy(&cluster.volume_content(&volume.unwrap())).into_owned()
+    };
+    let original_seed = seed("web");
+
+    let restored = cluster.json("backup restore web --as copy --new-identity");
+    let mac = restored["vm"]["nics"][0]["mac"].as_str().unwrap();
+    assert_ne!(original["nics"][0]["mac"], mac);
+    assert!(seed("copy").contains(r#""instance-id":"copy-"#));
+    assert!(seed("copy").contains(&format!(r#""macaddress":"{mac}""#)));
+    assert!(restored["warnings"].to_string().contains("runcmd"), "{restored}");
+
+    cluster.run("vm delete web --volumes --yes").success();
+    cluster.run("backup restore web").success();
+    assert!(seed("web") == original_seed, "without the flag it is the same machine");
+}

@@ -12,9 +12,10 @@ use pollux_state::{
     BackupCommand, ClusterState, Command, VolumeCommand,
     apply::lookup::VmTerm,
     backup::{BackupRepository, BackupTaskId},
+    id::MacAddr,
     limits::NAME_MAX,
     validation::check_name,
-    vm::Nic,
+    vm::{Nic, VmSpec},
     volume_restore::VolumeRestore,
 };
 
@@ -22,8 +23,13 @@ use super::{definition::Definition, reading::reopen_backup, views::backup_id};
 use crate::{
     api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
     name_list_format::{derived_volume_name, format_names},
+    snapshots::wait_cloned,
     storage::{find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
-    vms::{create_vm::ValidatedNewVm, device_resolution::parse_mac},
+    vms::{
+        clone_identity::{CloneIdentity, seed_candidates},
+        create_vm::ValidatedNewVm,
+        device_resolution::parse_mac,
+    },
 };
 
 impl DaemonApiService {
@@ -37,11 +43,12 @@ impl DaemonApiService {
     ) -> Result<RestoredVmView, ApiError> {
         let open = reopen_backup(&self.0, repository, backup).await?;
         let (mut definition, disks) = (Definition::parse(&open.contents)?, &open.contents.disks);
-        check_intact(backup, disks)?;
+        check_intact(backup, &definition.vm, disks)?;
         if test.is_some() && disks.is_empty() {
             return Err(ApiError::new(ErrorCode::RestoreTestFailed, "the backup has no disks to test"));
         }
         let mut warnings = Vec::new();
+        let original_macs: Vec<_> = definition.vm.nics.iter().map(|nic| parse_mac(nic.mac.as_ref()?).ok()).collect();
         let names = definition.adapt(disks, &request, test.is_some(), &mut warnings);
         let state = self.state().await;
         check_free(&state, &definition.vm, &names, test.is_some())?;
@@ -75,6 +82,10 @@ impl DaemonApiService {
             }
             let (new, create) =
                 Box::pin(self.plan_restored_vm(&self.applied(), &definition, test.is_some(), &mut warnings)).await?;
+            if request.new_identity {
+                let spec = definition.hardware.apply(new.spec.clone());
+                warnings.extend(Box::pin(self.renew_cloud_init(&spec, &original_macs)).await?);
+            }
             policy = (new.affinity, new.protection);
             self.propose(create).await.map(drop)
         };
@@ -82,6 +93,35 @@ impl DaemonApiService {
         journal.close(&self.0, created).await?;
         let vm = self.apply_vm_policy(&definition.vm.name, policy.0, policy.1).await?;
         Ok(RestoredVmView { vm, volumes: names, warnings })
+    }
+
+    /// Gives the guest a new instance ID, as a clone gets it. Otherwise cloud-init would keep the network configuration
+    /// for the original's MAC addresses. Returns a warning if parts of its configuration are left out.
+    async fn renew_cloud_init(
+        &self,
+        spec: &VmSpec,
+        original_macs: &[Option<MacAddr>],
+    ) -> Result<Option<String>, ApiError> {
+        let seeds = seed_candidates(&self.applied(), spec);
+        if seeds.is_empty() {
+            return Ok(None);
+        }
+
+        let mut original = spec.clone();
+        for (nic, mac) in original.nics.iter_mut().zip(original_macs) {
+            nic.mac = mac.unwrap_or(nic.mac);
+        }
+        let identity = CloneIdentity::new(spec, &original, false, self.0.wall.now());
+
+        // The seed disk's data arrives on demand, but its replicas must exist.
+        let state = wait_cloned(&self.0, &seeds).await;
+        let left_out = identity.apply(&state, spec, self.worker()?).await.map_err(|error| {
+            let message = format!("cannot give VM {} a new cloud-init identity: {error}", spec.name);
+            ApiError::new(ErrorCode::StorageFailed, message).vm(&spec.name)
+        })?;
+        let left_out = left_out.filter(|keys| !keys.is_empty());
+        Ok(left_out
+            .map(|keys| format!("cloud-init will not repeat these parts of the original's setup: {}", keys.join(", "))))
     }
 
     /// Validates the VM, if necessary without its affinity rules or its protection, and returns the command for it.
@@ -209,7 +249,13 @@ impl Definition {
     }
 }
 
-fn check_intact(backup: u64, disks: &[DiskContents]) -> Result<(), ApiError> {
+fn check_intact(backup: u64, vm: &CreateVm, disks: &[DiskContents]) -> Result<(), ApiError> {
+    let mut volumes = vm.volumes.iter().chain(&vm.firmware_vars).chain(&vm.tpm_state);
+    if let Some(lost) = volumes.find(|name| !disks.iter().any(|disk| disk.name == **name)) {
+        let message = format!("backup {:.8} has lost disk {lost}", backup_id(backup));
+        return Err(ApiError::new(ErrorCode::BackupDamaged, message).todo("use another backup"));
+    }
+
     let Some(disk) = disks.iter().find(|disk| disk.lost_bytes > 0) else { return Ok(()) };
     let (id, lost) = (backup_id(backup), ByteSize(disk.lost_bytes).display().iec());
     Err(ApiError::new(ErrorCode::BackupDamaged, format!("backup {id:.8} has lost {lost} of disk {}", disk.name))
