@@ -5,6 +5,7 @@
 
 mod api;
 mod apply;
+mod backup_any_damage;
 mod backup_faults;
 mod backup_jobs;
 mod backup_loss;
