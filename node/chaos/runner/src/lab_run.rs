@@ -213,8 +213,7 @@ impl LabChaosRun<'_> {
             });
             let mut lost: Vec<String> = lost.collect();
             if let Some((count, wrong)) = backups.map(|backups| backups.finish(&testbed)) {
-                self.log
-                    .progress(&format!("{count} backups were restored and checked, {} of them are wrong", wrong.len()));
+                self.log.progress(&format!("{count} backups were restored and checked, with {} findings", wrong.len()));
                 self.log.record.open.extend((count == 0).then(|| "no backup was made".to_owned()));
                 lost.extend(wrong);
             }

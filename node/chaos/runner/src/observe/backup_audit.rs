@@ -3,6 +3,8 @@
 //! Each block of the guest's workload has a digest of the whole disk at the time of its write, so the guest's program
 //! can tell one moment from a mix. To catch a backup that is consistent but stale, the audit notes what the guests had
 //! flushed at times when no backup was running.
+//!
+//! It also checks the gaps between backups. Faults may cause one, but once the cluster is healthy it must end.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +18,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use pollux_api::{BackupJobView, BackupView};
 use tempfile::TempDir;
 
-use super::durability_workload::{BLOCKS, find_lost_blocks, numbers};
+use super::{
+    backup_gaps::BackupGaps,
+    durability_workload::{BLOCKS, find_lost_blocks, numbers},
+};
 use crate::{
     cluster_status::inventory::{split_args, to_args},
     lab::lab_setup::{RunningLabTestbed, TestbedConfig},
@@ -25,6 +30,12 @@ use crate::{
 
 /// The time for the last backups to finish.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+/// The gap in a guest's backups after which the next fault waits for one.
+const GAP_MAX: Duration = Duration::from_secs(180);
+/// The time in which a healthy cluster must back up every guest: the job's interval, the minute by which a clock may
+/// have advanced its schedule, and a minute for the backup.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backups of one lab.
@@ -34,6 +45,9 @@ pub struct BackupAudit {
     guest_program: PathBuf,
     /// The backups that existed at some time, and the blocks that each guest had flushed before any other began.
     marks: Vec<(BTreeSet<String>, Vec<Vec<u64>>)>,
+    gaps: BackupGaps,
+    /// The gaps that a healthy cluster has not ended.
+    gap_violations: Vec<String>,
 }
 
 impl BackupAudit {
@@ -50,11 +64,22 @@ impl BackupAudit {
         fs::write(&sheet, added.to_string())?;
         testbed.run_checked(0, &to_args(&["repo", "confirm", "vault", "--key", &sheet.to_string_lossy()]))?;
         testbed.run_checked(0, &split_args("backup job create minutely --vms all --every 1m --keep 65535"))?;
-        Ok(Self { dir, guest_program: config.guest.join("pollux-guest"), marks: Vec::new() })
+        Ok(Self {
+            dir,
+            guest_program: config.guest.join("pollux-guest"),
+            marks: Vec::new(),
+            gaps: BackupGaps::new(testbed.guests.iter().map(|guest| guest.name.to_owned()), Instant::now()),
+            gap_violations: Vec::new(),
+        })
     }
 
-    /// Notes the least that all future backups must have, unless one is running.
+    /// Checks the gaps, and notes the least that all future backups must have, unless one is running. The cluster must be
+    /// healthy.
     pub fn mark(&mut self, testbed: &RunningLabTestbed) {
+        if let Some(since) = Instant::now().checked_sub(GAP_MAX) {
+            self.wait_for_backups_after(testbed, since);
+        }
+
         let flushed = testbed.monitors.iter().map(|monitor| monitor.flushed()).collect();
         if is_idle(testbed)
             && let Ok(listed) = list(testbed)
@@ -63,9 +88,46 @@ impl BackupAudit {
         }
     }
 
+    /// Waits until every guest has a backup that was first listed after `since`. A timeout breaks the rule.
+    fn wait_for_backups_after(&mut self, testbed: &RunningLabTestbed, since: Instant) {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        // A job that has stopped would cost the timeout after every round.
+        while self.gap_violations.is_empty() && !testbed.interrupt.is_set() {
+            self.observe_backups(testbed);
+            let now = Instant::now();
+            let stale = self.gaps.without_backup_after(since, now);
+            if stale.is_empty() {
+                return;
+            }
+
+            if now < deadline {
+                testbed.interrupt.sleep(CATCH_UP_POLL_INTERVAL);
+                continue;
+            }
+            for (guest, gap) in stale {
+                self.gap_violations.push(format!(
+                    "{guest} has had no backup for {} s, of which the last {} s were without a fault",
+                    gap.as_secs(),
+                    CATCH_UP_TIMEOUT.as_secs()
+                ));
+            }
+        }
+    }
+
+    fn observe_backups(&mut self, testbed: &RunningLabTestbed) {
+        // A list that keeps failing ends as a gap.
+        for backup in list(testbed).unwrap_or_default() {
+            self.gaps.observe(&backup.id, &backup.vm, Instant::now());
+        }
+    }
+
     /// Ends the job, and restores every backup. Returns their number, and what is wrong with them.
     #[must_use]
-    pub fn finish(self, testbed: &RunningLabTestbed) -> (usize, Vec<String>) {
+    pub fn finish(mut self, testbed: &RunningLabTestbed) -> (usize, Vec<String>) {
+        // The job must have outlived the last fault, too.
+        self.observe_backups(testbed);
+        self.wait_for_backups_after(testbed, Instant::now());
+
         let backups = match stop_job(testbed) {
             Ok(backups) => backups,
             Err(error) => return (0, vec![format!("the backups cannot be checked: {error:#}")]),
@@ -78,7 +140,8 @@ impl BackupAudit {
             };
             own.filter_map(failure).collect::<Vec<_>>()
         };
-        (backups.len(), parallel_map(testbed.guests.iter().enumerate(), check_guest).concat())
+        let wrong = parallel_map(testbed.guests.iter().enumerate(), check_guest).concat();
+        (backups.len(), [self.gap_violations, wrong].concat())
     }
 
     fn check(&self, testbed: &RunningLabTestbed, guest: usize, backup: &BackupView) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Monitors guests and nodes from outside.
 
 pub mod backup_audit;
+mod backup_gaps;
 pub mod durability_workload;
 pub mod fdb_monitor;
 pub mod guest_monitor;
