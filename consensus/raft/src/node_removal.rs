@@ -106,6 +106,10 @@ impl Consensus {
             | Command::SetLink { .. }
             | Command::ReportUplinks { .. }
             | Command::CaKeyStored {}
+            | Command::AnnounceExit { .. }
+            | Command::EndQuorum { .. }
+            | Command::ShutDownCluster {}
+            | Command::ResumeVms { .. }
             | Command::StartJob { .. }
             | Command::EndJob { .. }
             | Command::BeginBalance {}

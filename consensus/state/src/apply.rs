@@ -44,6 +44,7 @@ mod replicas;
 mod restores;
 mod scope_enforcement;
 mod settings;
+mod shutdown;
 mod sign_in;
 mod storage_migrations;
 mod takeover_disk_rewinds;
@@ -86,6 +87,7 @@ use crate::{
     outage_event_dedup::OutageEventDedup,
     recycle_bin::RecycleBin,
     settings::ClusterSettings,
+    shutdown::Shutdowns,
     text_sanitizing::{clip, sanitize},
     vm::{Vm, VmOwnershipPhase},
     volume::{Pool, Volume},
@@ -168,6 +170,9 @@ pub struct ClusterState {
     /// Cloud images, ISOs and templates.
     #[serde(default, skip_serializing_if = "Images::is_empty")]
     pub images: Images,
+    /// Exiting daemons, and the shutdown of the whole cluster.
+    #[serde(default, skip_serializing_if = "Shutdowns::is_empty")]
+    pub shutdowns: Shutdowns,
     #[serde(skip)]
     #[doc(hidden)]
     pub last_follow_ups: follow_ups::LastFollowUps,
@@ -486,6 +491,10 @@ impl LogEntryApplier<'_> {
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
             Command::ReportUplinks { lost } => self.report_uplinks(lost),
             Command::CaKeyStored {} => self.record_ca_key(),
+            Command::AnnounceExit { incarnation } => self.announce_exit(*incarnation),
+            Command::EndQuorum { incarnation } => self.end_quorum(*incarnation),
+            Command::ShutDownCluster {} => self.shut_down_cluster(),
+            Command::ResumeVms { after, priority } => self.resume_vms(*after, *priority),
             Command::StartJob { job, incarnation, title, request } => {
                 self.start_job(*job, *incarnation, title, request)
             }

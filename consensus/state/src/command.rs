@@ -35,7 +35,7 @@ use crate::{
     node::{DrainSpec, HostCapabilities, NodeLink},
     outage_event_dedup::NodeOrQuorumChange,
     settings::RebuildPolicy,
-    vm::{DesiredVmState, VmSpec},
+    vm::{DesiredVmState, VmPlacementPriority, VmSpec},
 };
 
 /// One entry of the log. `id` makes it idempotent: applied twice, it changes the state once and gives the same answer.
@@ -262,6 +262,25 @@ pub enum Command {
     },
     /// `by` has stored a copy of the cluster's CA key.
     CaKeyStored {},
+    /// The daemon of `by` is about to exit, and no other follows at once.
+    AnnounceExit {
+        /// The exiting daemon.
+        incarnation: Incarnation,
+    },
+    /// The exiting daemon of `by` finds that no quorum will be left. The guests that need one shut down.
+    EndQuorum {
+        /// The exiting daemon.
+        incarnation: Incarnation,
+    },
+    /// A user shuts down all guests, until the hosts have restarted.
+    ShutDownCluster {},
+    /// Let VMs start again after the cluster's shutdown.
+    ResumeVms {
+        /// The ID of the phase that the proposer saw.
+        after: OpId,
+        /// The lowest priority that may start; `None`: all may, and the shutdown is over.
+        priority: Option<VmPlacementPriority>,
+    },
     /// `by` starts an import or an export, or starts one again that its previous daemon left unfinished.
     StartJob {
         /// The job.

@@ -114,6 +114,8 @@ pub const TEAMS_SINCE: u32 = 7;
 /// The level from which the log lists each repository's backups, and jobs recover from a wrong clock and notice deleted
 /// VMs. Also that of immediate prunes, and of verifying read-only repositories.
 pub const BACKUP_INVENTORY_SINCE: u32 = 8;
+/// The level from which daemons announce their exit, and the cluster can be shut down as a whole.
+pub const SHUTDOWN_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -129,6 +131,9 @@ impl Command {
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
             Self::Backup(command) => command.level(),
+            Self::AnnounceExit { .. } | Self::EndQuorum { .. } | Self::ShutDownCluster {} | Self::ResumeVms { .. } => {
+                SHUTDOWN_SINCE
+            }
             Self::RecycleBin(_)
             | Self::Volume(VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. }) => BACKUPS_SINCE,
             Self::Notify(_)

@@ -25,6 +25,8 @@ pub struct HaRestartOverrides {
 pub enum HaSuspension {
     /// A user paused it until then.
     Paused(UnixMs),
+    /// The cluster is being shut down, so its hosts are expected to go.
+    Shutdown,
     /// Too many nodes are unresponsive at once.
     Storm {
         /// Nodes that stopped responding together.

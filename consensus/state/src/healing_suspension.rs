@@ -13,6 +13,9 @@ impl ClusterState {
     /// The reason why automatic restarts, rebuilds and migrations are suspended at `now`, if any.
     #[must_use]
     pub fn suspension(&self, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
+        if self.shutdowns.is_cluster_stopping() {
+            return Some(HaSuspension::Shutdown);
+        }
         if now < self.healing.paused_until {
             return Some(HaSuspension::Paused(self.healing.paused_until));
         }

@@ -63,6 +63,7 @@ pub mod rebuild;
 pub mod recycle_bin;
 mod refusal;
 pub mod settings;
+pub mod shutdown;
 pub mod single_sign_on;
 pub mod smbios_uuid;
 pub mod text_sanitizing;

@@ -34,6 +34,7 @@ mod reconfigure;
 mod recycle_bin;
 mod replicas;
 mod scheduler;
+mod shutdown;
 mod takeover_disk_rewinds;
 mod vm_request_validation;
 mod volume_holds;

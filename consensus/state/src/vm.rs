@@ -695,6 +695,8 @@ pub enum VmStopCause {
     StartFailed(String),
     /// An operator declared its host lost: the names of both.
     HostLost(String),
+    /// It shut down with the cluster, or with a host that it depends on.
+    Shutdown,
 }
 
 impl fmt::Display for VmOwnershipPhase {
@@ -718,6 +720,7 @@ impl fmt::Display for VmStopCause {
             Self::QemuEnded(detail) => write!(f, "QEMU exited unexpectedly: {detail}"),
             Self::StartFailed(detail) => write!(f, "it could not be started: {detail}"),
             Self::HostLost(who) => write!(f, "its host was lost: {who}"),
+            Self::Shutdown => f.write_str("the hosts that it needs are being shut down"),
         }
     }
 }

@@ -1,8 +1,11 @@
 //! On host shutdown, guests get time to power off, and start again afterwards.
 
-use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
+use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _, process::Command};
 
-use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, Vm, exit, in_sync_nodes, wait_for};
+use pollux_system_tests::{
+    ADDRESS, SETTLE, TestCluster, Vm, assert_succeeds, exit, in_sync_nodes, wait_for, wait_true,
+};
+use serde_json::Value;
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -50,4 +53,40 @@ fn guests_shut_down_with_host_and_start_again() {
     assert_ne!(guest.boot_id(), first);
     assert_eq!(cluster.vm("n2", "web").owner(), "n1");
     assert_eq!(cluster.vm("n2", "mail").generation, moved.generation, "it stays where it is");
+}
+
+/// As when a UPS runs low.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn protected_guests_shut_down_when_all_hosts_do() {
+    let cluster = TestCluster::start(3);
+    for node in cluster.nodes() {
+        cluster.restart_with(node, &["--stop-guests", "40s"]);
+        cluster.wait_healthy();
+    }
+    let (lockstep, lockstep_boot) = cluster.boot_with_volume("16M", &["n1", "n2"]);
+    lockstep.start_disk_workload(1024, 50);
+    cluster.enable_lockstep("n1");
+    let restart = cluster.create_vm("mail", "n3", Ipv4Addr::new(10, 78, 0, 11), &[]);
+    let restart_boot = restart.boot_id();
+    let _: Vm = cluster.run("n1", "vm protect mail restart").json();
+
+    // A lab stops only one daemon at a time.
+    let daemons: Vec<String> = cluster.nodes().iter().map(|node| cluster.daemon_pid(node).to_string()).collect();
+    assert_succeeds(Command::new("sh").args(["-c", r#"kill "$@""#, "kill"]).args(daemons));
+    wait_true("the daemons to exit", || cluster.nodes().iter().all(|node| !cluster.is_running(node)));
+
+    cluster.start_all();
+    assert_ne!(lockstep.boot_id(), lockstep_boot);
+    assert_ne!(restart.boot_id(), restart_boot);
+    let events = cluster.run("n1", "events").json::<Value>();
+    let texts: Vec<&str> =
+        events["events"].as_array().unwrap().iter().filter_map(|event| event["text"].as_str()).collect();
+    for vm in ["web", "mail"] {
+        // Only the daemon that saw the guest power off can give this cause.
+        let is_clean_stop =
+            |text: &&str| text.starts_with(&format!("VM {vm} stopped")) && text.ends_with("being shut down");
+        assert!(texts.iter().any(is_clean_stop), "{texts:#?}");
+    }
+    cluster.wait_healthy();
 }

@@ -9,6 +9,7 @@ use crate::{
     id::{NodeId, OpId, PoolId, VmId, VolumeId},
     node::Node,
     operation::{Operation, OperationKind},
+    shutdown::Shutdowns,
     vm::{Vm, VmPlacementPriority},
     volume::{Pool, Volume},
 };
@@ -17,6 +18,7 @@ use crate::{
 #[derive(Clone, Default)]
 pub struct Baseline {
     level: u32,
+    shutdowns: Shutdowns,
     nodes: Table<NodeId, Node>,
     pools: Table<PoolId, Pool>,
     vms: Table<VmId, Vm>,
@@ -39,6 +41,7 @@ impl ClusterState {
     pub fn baseline(&self) -> Baseline {
         Baseline {
             level: self.level,
+            shutdowns: self.shutdowns.clone(),
             nodes: self.nodes.clone(),
             pools: self.pools.clone(),
             vms: Table::clone(&self.vms),
@@ -47,10 +50,12 @@ impl ClusterState {
         }
     }
 
-    /// True if a node, a pool or the level has changed. That is rare, and counts as affecting every VM and volume.
+    /// True if a node, a pool, a shutdown or the level has changed. That is rare, and counts as affecting every VM and
+    /// volume.
     #[must_use]
     pub fn hosts_changed_since(&self, earlier: &Baseline) -> bool {
         self.level != earlier.level
+            || self.shutdowns != earlier.shutdowns
             || !self.nodes.is_unchanged_since(&earlier.nodes)
             || !self.pools.is_unchanged_since(&earlier.pools)
     }

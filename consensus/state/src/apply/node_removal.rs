@@ -79,6 +79,7 @@ impl LogEntryApplier<'_> {
         }
         let degraded = self.remove_node_storage(id);
         self.state.nodes.remove(&id);
+        self.forget_exit(id);
         self.state.jobs.retain(|_, job| job.owner.node != id);
         let oldest = self.state.removed.iter().min_by_key(|(_, removed)| removed.index).map(|(id, _)| *id);
         if let Some(oldest) = oldest.filter(|_| self.state.removed.len() >= REMOVED_MAX) {

@@ -151,6 +151,7 @@ impl LogEntryApplier<'_> {
         let place = if moved { format!(" at {address}") } else { String::new() };
         let text = format!("the daemon of {} started{again}{place}", node.name);
         self.event(EventSubject::node(id), text);
+        self.end_exit(id);
         self.raise_level();
         let is_new_cluster = first && self.state.last_node == NodeId::default().next();
         if is_new_cluster && self.state.level >= HEALING_SINCE {

@@ -28,6 +28,10 @@ impl LogEntryApplier<'_> {
         if vm.desired != DesiredVmState::Running {
             return Err(Refusal::wrong_phase(vm, "it is being stopped; start it first"));
         }
+        // An exiting daemon that has seen all guests off must not be overtaken by a start.
+        if self.state.shutdown_reason(vm).is_some() {
+            return Err(Refusal::wrong_phase(vm, "the hosts that it needs are being shut down"));
+        }
         let failed_migration = self.check_claimable(vm, owner)?;
         if let Some(why) = vm.spec.disks.iter().find_map(|disk| self.state.not_ready_reason(disk.volume)) {
             return Err(Refusal::wrong_phase(vm, why));
@@ -162,7 +166,9 @@ impl LogEntryApplier<'_> {
 fn sanitize_cause(cause: &VmStopCause) -> Option<VmStopCause> {
     match cause {
         VmStopCause::New | VmStopCause::HostLost(_) => None,
-        VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::DaemonEnded => Some(cause.clone()),
+        VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::DaemonEnded | VmStopCause::Shutdown => {
+            Some(cause.clone())
+        }
         VmStopCause::QemuEnded(detail) => Some(VmStopCause::QemuEnded(sanitize(detail))),
         VmStopCause::StartFailed(detail) => Some(VmStopCause::StartFailed(sanitize(detail))),
     }
@@ -172,7 +178,9 @@ fn sanitize_cause(cause: &VmStopCause) -> Option<VmStopCause> {
 fn stays_stopped(vm: &Vm, cause: &VmStopCause) -> bool {
     match cause {
         VmStopCause::GuestPowerOff => true,
-        VmStopCause::DaemonEnded => vm.desired == DesiredVmState::Running && !vm.restarts_with_daemon(),
+        VmStopCause::DaemonEnded | VmStopCause::Shutdown => {
+            vm.desired == DesiredVmState::Running && !vm.restarts_with_daemon()
+        }
         // The desired state is already recorded, and may have changed since: a start after the stop wins.
         VmStopCause::Operator => matches!(vm.desired, DesiredVmState::Stopped { .. }),
         VmStopCause::New | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) | VmStopCause::HostLost(_) => false,
@@ -184,7 +192,7 @@ fn stays_stopped(vm: &Vm, cause: &VmStopCause) -> bool {
 fn failed_starts(vm: &Vm, cause: &VmStopCause, at: u64) -> u32 {
     match cause {
         VmStopCause::New | VmStopCause::DaemonEnded | VmStopCause::HostLost(_) => vm.failed_starts,
-        VmStopCause::GuestPowerOff | VmStopCause::Operator => 0,
+        VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::Shutdown => 0,
         VmStopCause::StartFailed(_) => vm.failed_starts.saturating_add(1),
         VmStopCause::QemuEnded(_) if at.saturating_sub(vm.since) >= STEADY_RUN_MS => 1,
         VmStopCause::QemuEnded(_) => vm.failed_starts.saturating_add(1),

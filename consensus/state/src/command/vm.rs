@@ -9,7 +9,7 @@ use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
         FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE,
-        SCREENS_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
+        SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
@@ -367,6 +367,7 @@ impl VmCommand {
     /// The cluster level that the command needs.
     pub(crate) fn level(&self) -> u32 {
         match self {
+            Self::Release { cause: VmStopCause::Shutdown, .. } => SHUTDOWN_SINCE,
             Self::ChangeVm { change, .. }
                 if change.placement.is_some() || change.protection.is_some() || change.expect.is_some() =>
             {

@@ -89,10 +89,12 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         backups,
         recycle_bin,
         images,
+        shutdowns,
         last_follow_ups: _,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
+        && *shutdowns == after.shutdowns
         && (removed, former, jobs) == (&after.removed, &after.former, &after.jobs)
         && (backups, recycle_bin, images) == (&after.backups, &after.recycle_bin, &after.images)
         && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)

@@ -235,6 +235,11 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         adopt(0, 5).into(),
         BackupCommand::ForgetBackups { repository: VAULT, backups: vec![5] }.into(),
         BackupCommand::RewindBackupJob { job: NIGHTLY, expect: NOON }.into(),
+        Command::AnnounceExit { incarnation },
+        Command::EndQuorum { incarnation },
+        Command::ShutDownCluster {},
+        Command::ResumeVms { after: op, priority: Some(VmPlacementPriority::High) },
+        VmCommand::Release { vm, expect, incarnation, cause: VmStopCause::Shutdown }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

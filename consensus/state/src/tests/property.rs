@@ -268,6 +268,7 @@ impl StateMachineProptestDriver {
             8 => Command::ReportUplinks { lost: ["lan0".into()].into() },
             9 if action.one_in(2) => Command::BeginBalance {},
             9 => Command::EndBalance { op },
+            10 if action.one_in(2) => self.shutdown_command(by, action),
             10 => add_webhook(&name),
             11 => NotifyCommand::RemoveChannel { name }.into(),
             12 => NotifyCommand::RecordProblems {
@@ -278,6 +279,20 @@ impl StateMachineProptestDriver {
             _ => NotifyCommand::RecordDelivery { name, delivered: u64::from(action.variant), failure: None }.into(),
         };
         (action.proposer.map_or(by, NodeId), command)
+    }
+
+    /// Most of these end a shutdown, during which no VM starts.
+    fn shutdown_command(&self, by: NodeId, action: &RandomProposal) -> Command {
+        if let Some(shutdown) = &self.state.shutdowns.cluster {
+            let priority = action.one_in(3).then_some(VmPlacementPriority::Normal);
+            return Command::ResumeVms { after: shutdown.id, priority };
+        }
+        let incarnation = self.incarnation(by, action);
+        match action.node % 3 {
+            0 => Command::AnnounceExit { incarnation },
+            1 => Command::EndQuorum { incarnation },
+            _ => Command::ShutDownCluster {},
+        }
     }
 
     /// The clock barely advances, so even one-second faults block others until they are ended.

@@ -18,7 +18,6 @@ use pollux_state::{
     ClusterState,
     changes::Baseline,
     id::{MacAddr, NodeId, VmId, VolumeId},
-    vm::Vm,
 };
 use pollux_vm::{
     GuestPreservationStatus, VmRoleActivityKind,
@@ -65,6 +64,14 @@ pub(super) fn involves(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
         let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
         migrating || has_copy || taken || vm.home == node || vm.phase.owner().is_some_and(|owner| owner.node == node)
     })
+}
+
+/// True if the actor has a guest that has neither powered off nor been kept for the next daemon. It may be paused.
+fn has_live_guest(handle: &VmActorHandle) -> bool {
+    let VmActorStatus { activity, keep, .. } = *handle.status.borrow();
+    let is_off =
+        matches!(activity, VmRoleActivityKind::Idle | VmRoleActivityKind::Stopping | VmRoleActivityKind::Ending);
+    !is_off && keep != GuestPreservationStatus::Done
 }
 
 impl VmActorRegistry {
@@ -317,10 +324,11 @@ impl VmActorRegistry {
     }
 
     /// Lets every guest of this node power itself off, and waits for that; no guest is started. A guest with a
-    /// secondary is left alone: the secondary takes over at the end.
+    /// secondary is left alone: the secondary takes over at the end. A guest without a lease stays paused, and gets to
+    /// power off only if the quorum returns.
     pub async fn stop_guests(&self) {
         self.shared.closing.cancel();
-        self.until_none(|handle| handle.status.borrow().gate.is_some()).await;
+        self.until_none(has_live_guest).await;
         // Without a majority the log cannot learn that they are off; the next incarnation of this daemon reports it.
         let done = self.until_none(|handle| {
             handle.guest.borrow().is_some() && handle.status.borrow().keep != GuestPreservationStatus::Done
@@ -328,6 +336,20 @@ impl VmActorRegistry {
         if tokio::time::timeout(STOP_REPORT_TIMEOUT, done).await.is_err() {
             tracing::warn!("timed out recording that the guests have powered off");
         }
+    }
+
+    /// The VMs whose guests would lose their power if this daemon exited now, with their activity.
+    #[must_use]
+    pub fn guests_left(&self) -> Vec<(VmId, VmRoleActivityKind)> {
+        let state = self.shared.log.watch().borrow().state.clone();
+        let actors = self.actors();
+        let left = actors.iter().filter(|(id, handle)| self.runs_alone(&state, **id) && has_live_guest(handle));
+        left.map(|(id, handle)| (*id, handle.status.borrow().activity)).collect()
+    }
+
+    /// True if this daemon owns the VM, and no secondary could take it over.
+    fn runs_alone(&self, state: &ClusterState, vm: VmId) -> bool {
+        state.vms.get(&vm).is_some_and(|vm| vm.phase.owner() == Some(self.shared.me) && !vm.has_synced_secondary())
     }
 
     /// Pauses and keeps every guest for the next incarnation, and waits for that; none is started or migrated. A guest
@@ -356,8 +378,7 @@ impl VmActorRegistry {
         loop {
             let state = applied.borrow_and_update().state.clone();
             changes.mark_unchanged();
-            let alone = |vm: &Vm| vm.phase.owner() == Some(self.shared.me) && !vm.has_synced_secondary();
-            let counts = |id: &VmId, handle: &VmActorHandle| state.vms.get(id).is_some_and(alone) && predicate(handle);
+            let counts = |id: &VmId, handle: &VmActorHandle| self.runs_alone(&state, *id) && predicate(handle);
             if !self.actors().iter().any(|(id, handle)| counts(id, handle)) {
                 return;
             }

@@ -68,6 +68,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         generation: Generation(4),
         phase: VmOwnershipPhase::Stopped { cause: VmStopCause::Operator },
         desired: DesiredVmState::Running,
+        stops_for_shutdown: false,
         home: me.node,
         autostart: true,
         failed_starts: 0,

@@ -24,6 +24,9 @@ use crate::{
 const REFUSAL_BACKOFF_MS: u64 = 500;
 /// Maximum number of role changes for one event; more would be a defect.
 const TRANSITIONS_MAX: usize = 8;
+/// Time for a guest to finish powering off after the shutdown that asked for it has ended, in milliseconds. A later
+/// power-off counts as the guest's own decision.
+const LATE_POWER_OFF_MS: u64 = 600_000;
 
 /// Timeouts for waiting on other nodes. They only decide when those count as lost; none lets a guest run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,6 +181,8 @@ pub struct VmCore {
     stalled_at: Option<Millis>,
     /// True if this daemon exits once its guests have stopped.
     pub(crate) powering_off: bool,
+    /// The last time at which a shutdown of other hosts wanted the local guest off.
+    shutdown_seen_at: Option<Millis>,
     /// True if this daemon is about to exit.
     pub(crate) exiting: bool,
     /// True if no secondary has taken the guest over since then.
@@ -217,6 +222,7 @@ impl VmCore {
             hung: false,
             stalled_at: None,
             powering_off: false,
+            shutdown_seen_at: None,
             exiting: false,
             handoff_timed_out: false,
         }
@@ -232,6 +238,10 @@ impl VmCore {
         self.now = self.now.max(now);
         if self.is_stalling_guest() {
             self.stalled_at = Some(self.now);
+        }
+        // Before the event, which may be the end of the shutdown.
+        if self.gate.is_some() && self.view.vm.as_ref().is_some_and(|record| record.stops_for_shutdown) {
+            self.shutdown_seen_at = Some(self.now);
         }
         self.handle(event);
         self.reconcile(&mut fx);
@@ -397,6 +407,7 @@ impl VmCore {
             other => {
                 if other == VmEvent::Discarded {
                     (self.hung, self.stalled_at) = (false, None);
+                    self.shutdown_seen_at = None;
                 }
                 self.role.handle(self.now, other);
             }
@@ -666,8 +677,12 @@ impl VmCore {
 
     /// The cause to record for a guest that has powered itself off.
     pub(crate) fn power_off_cause(&self, record: &VmRecordForActor) -> VmStopCause {
+        // A power button that was pressed cannot be taken back, even if the shutdown has been cancelled.
+        let was_asked = self.shutdown_seen_at.is_some_and(|at| self.now < at + LATE_POWER_OFF_MS);
         match record.desired {
+            DesiredVmState::Stopped { .. } if record.stops_for_shutdown => VmStopCause::Shutdown,
             DesiredVmState::Stopped { .. } => VmStopCause::Operator,
+            DesiredVmState::Running if was_asked => VmStopCause::Shutdown,
             // The daemon shut it down, and it should run again afterwards.
             DesiredVmState::Running if self.powering_off => VmStopCause::DaemonEnded,
             DesiredVmState::Running => VmStopCause::GuestPowerOff,

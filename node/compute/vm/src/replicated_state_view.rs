@@ -27,15 +27,17 @@ pub struct VmRecordForActor {
     pub generation: Generation,
     /// The phase of the VM.
     pub phase: VmOwnershipPhase,
-    /// The state that the user wants.
+    /// The state that the user wants, unless a shutdown overrides that.
     pub desired: DesiredVmState,
+    /// True if it is to be stopped only because the hosts that it needs are shutting down.
+    pub stops_for_shutdown: bool,
     /// The node on which it is to be started.
     pub home: NodeId,
     /// Start it again after a daemon restart.
     pub autostart: bool,
     /// Number of consecutive failed starts.
     pub failed_starts: u32,
-    /// True if its volumes have been created. Until then a start is refused.
+    /// True if it may start: its volumes have been created, and no shutdown defers it.
     pub ready: bool,
     /// True if the current migration is to be cancelled.
     pub cancel: bool,
@@ -81,14 +83,17 @@ impl VmReplicatedState {
                 Some(options)
             });
             let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
+            let wanted = vm.effective_desired();
+            let stops_for_shutdown = wanted == DesiredVmState::Running && state.shutdown_reason(vm).is_some();
             VmRecordForActor {
                 generation: vm.generation,
                 phase: vm.phase.clone(),
-                desired: vm.effective_desired(),
+                desired: if stops_for_shutdown { DesiredVmState::Stopped { force: false } } else { wanted },
+                stops_for_shutdown,
                 home: vm.home,
                 autostart: vm.restarts_with_daemon(),
                 failed_starts: vm.failed_starts,
-                ready: vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none()),
+                ready: is_ready(state, vm),
                 cancel: operation.is_some_and(|operation| operation.cancel),
                 migration_options,
                 protection: vm.protection,
@@ -109,6 +114,10 @@ impl VmReplicatedState {
     }
 }
 
+fn is_ready(state: &ClusterState, vm: &Vm) -> bool {
+    !state.is_start_deferred(vm) && vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none())
+}
+
 /// True if `vm` is due to start and so are VMs of higher priority on its node. Those waiting for something else do not
 /// count: volumes, backoff after a failed start, a secondary or a migration target.
 fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
@@ -121,10 +130,9 @@ fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
         VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
     };
     let starts = |vm: &Vm| vm.effective_desired() == DesiredVmState::Running && nobody_runs(vm);
-    let ready = |vm: &Vm| vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none());
     let higher = VmPlacementPriority::ALL.into_iter().filter(|priority| *priority < vm.spec.priority);
     let mut others = higher.flat_map(|priority| state.vms_at_home(vm.home, priority));
-    starts(vm) && others.any(|other| other.failed_starts == 0 && starts(other) && ready(other))
+    starts(vm) && others.any(|other| other.failed_starts == 0 && starts(other) && is_ready(state, other))
 }
 
 impl VmRecordForActor {

@@ -327,3 +327,23 @@ fn host_shutdown_powers_guest_off_for_later_restart() {
     rig.send(VmEvent::Discarded);
     assert!(proposal(&rig.wait(60_000)).is_none());
 }
+
+/// Begins or ends a shutdown of the hosts that the VM needs.
+fn set_shutdown(rig: &mut VmCoreTestRig, stops: bool) -> Vec<VmEffect> {
+    rig.record.stops_for_shutdown = stops;
+    rig.record.desired = if stops { DesiredVmState::Stopped { force: false } } else { DesiredVmState::Running };
+    rig.publish()
+}
+
+#[test]
+fn guest_that_powers_off_after_a_cancelled_shutdown_starts_again() {
+    for (delay_ms, cause) in [(60_000, VmStopCause::Shutdown), (3_600_000, VmStopCause::GuestPowerOff)] {
+        let mut rig = VmCoreTestRig::with_running_guest();
+        assert_eq!(set_shutdown(&mut rig, true), [VmEffect::PowerButton]);
+        assert_eq!(set_shutdown(&mut rig, false), []);
+
+        assert_eq!(rig.wait(delay_ms), [], "the button is not pressed again");
+        rig.send(VmEvent::GuestOff);
+        assert_releases(&rig.send(VmEvent::DisksFlushed), &cause);
+    }
+}

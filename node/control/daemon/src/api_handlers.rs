@@ -289,6 +289,7 @@ impl Cluster for DaemonApiService {
             return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).todo(problem.todo));
         }
         let vm_there = find_vm(&state, name)?;
+        crate::nodes::cluster_shutdown::check_startable(&state, vm_there)?;
         if wanted.is_none() && phase.owner().is_none() && vm_there.protection == Protection::None {
             let down = down_nodes(self.health().await.as_ref());
             if down.contains(at) {
@@ -401,6 +402,7 @@ impl Cluster for DaemonApiService {
             Some(of_host) => troubles.push(of_host),
             None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),
         }
+        troubles.extend(crate::nodes::cluster_shutdown::vm_problem(&state, vm));
         troubles.retain(|problem| visibility::everything() || problem.subjects.vms.iter().all(|it| it == name));
         if let Some(owner) = vm.phase.owner().filter(|_| !vm.spec.disks.is_empty()) {
             let output = rpc_client::console_log(&self.0, owner.node, vm.id, 0).await;

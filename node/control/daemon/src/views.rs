@@ -499,6 +499,7 @@ fn stop_cause(cause: &vm::VmStopCause) -> String {
         vm::VmStopCause::GuestPowerOff => "the guest powered off".into(),
         vm::VmStopCause::Operator => "stopped by a user".into(),
         vm::VmStopCause::DaemonEnded => "its node's daemon exited".into(),
+        vm::VmStopCause::Shutdown => "shut down with the hosts that it needs".into(),
         vm::VmStopCause::QemuEnded(why) => format!("QEMU exited: {why}"),
         vm::VmStopCause::StartFailed(why) => format!("it could not be started: {why}"),
         vm::VmStopCause::HostLost(who) => format!("its host was lost: {who}"),

@@ -98,6 +98,7 @@ pub async fn evacuate(daemon: &dyn LeaderContext) {
         let mut vms = vms_to_evacuate(&state, me);
         // A VM with a secondary continues there.
         vms.retain(|vm| vm.protection == Protection::Restart && vm.phase.owner().is_some_and(|owner| owner.node == me));
+        vms.retain(|vm| state.shutdown_reason(vm).is_none());
         if vms.iter().all(|vm| attempts.get(&vm.id).is_some_and(|attempt| attempt.failures > 0)) {
             return;
         }
@@ -136,7 +137,9 @@ async fn drain_step(
         return;
     }
     let health = daemon.read_health().await;
-    let down = ha_restart::down_nodes(health.iter().flat_map(BTreeMap::values));
+    let mut down = ha_restart::down_nodes(health.iter().flat_map(BTreeMap::values));
+    // A host that is shutting down would refuse the VM.
+    down.extend(state.shutdowns.exiting.iter().filter(|exiting| **exiting != node));
     let mut scheduler = VmScheduler::new(state, down);
     for vm in next {
         let requested = match daemon.migration_target(state, &health, &scheduler, vm, node).await {

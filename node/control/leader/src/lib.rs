@@ -7,6 +7,7 @@
 //!   rebuilding     replaces lost replicas, and migrates replicas off nodes that are being drained
 //!   evacuating     migrates protected VMs off hosts that have lost an uplink, a pool or their log
 //!   balancing      evens out the hosts' load, on request or automatically
+//!   startup        starts the VMs by priority when the hosts are back after a shutdown
 //!   availability   records events about failed hosts and, on any voter, a lost quorum
 //! ```
 //! Every daemon runs these tasks all the time ([`lead`]), but they act only while its node is the leader. All their
@@ -19,6 +20,7 @@
 
 mod availability_events;
 mod balancing;
+mod cluster_startup;
 pub mod draining;
 mod evacuating;
 mod former_lockstep_peers;
@@ -164,6 +166,7 @@ pub async fn lead(daemon: &dyn LeaderContext) {
         rebuilding::run(daemon),
         evacuating::run(daemon),
         balancing::run(daemon),
+        cluster_startup::run(daemon),
         availability_events::watch_hosts(daemon),
         availability_events::watch_quorum(daemon)
     );

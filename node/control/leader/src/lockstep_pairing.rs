@@ -172,6 +172,7 @@ fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
 fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReason> {
     let is_free = vm.successor.is_none() && state.unwanted_pair(vm).is_none() && !state.awaits_unpairing(vm.id);
     let runs = vm.effective_desired() == DesiredVmState::Running
+        && state.shutdown_reason(vm).is_none()
         && vm.phase.owner().is_some_and(|owner| state.is_current(owner));
     state.replace_reason(vm).filter(|_| is_free && runs)
 }

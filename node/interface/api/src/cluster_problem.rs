@@ -73,6 +73,8 @@ pub enum ProblemCode {
     HealingPaused,
     /// So many nodes are unresponsive that automatic restarts are suspended.
     FailureStorm,
+    /// VMs are kept off, because the cluster or a host that they need is shut down.
+    ShutDown,
     /// VMs could not restart elsewhere if their host failed.
     NoRestartTarget,
     /// A VM's host is down.

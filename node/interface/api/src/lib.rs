@@ -25,6 +25,7 @@ mod cdrom_media;
 mod chaos;
 mod cluster;
 mod cluster_problem;
+mod cluster_shutdown;
 pub mod console;
 mod error;
 mod event;
@@ -83,6 +84,7 @@ pub use chaos::{
 };
 pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
 pub use cluster_problem::{Problem, ProblemCode, Subjects};
+pub use cluster_shutdown::ClusterShutdownView;
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};

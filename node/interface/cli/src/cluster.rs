@@ -3,6 +3,7 @@
 mod ha_and_balancing;
 mod recover;
 mod settings;
+mod shutdown;
 mod upgrade;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
@@ -63,6 +64,11 @@ pub(crate) enum ClusterSubcommand {
     /// Upgrade the hosts one after the other, while their VMs keep running.
     #[command(after_help = upgrade::EXAMPLES)]
     Upgrade(upgrade::UpgradeArgs),
+    /// Shut down all guests before the hosts are powered off. The VMs start again when the hosts are back.
+    #[command(after_help = shutdown::HELP)]
+    Shutdown(shutdown::ShutdownArgs),
+    /// Start the VMs again after `cluster shutdown`, without waiting for the hosts to restart.
+    Start,
 }
 
 /// Arguments of `cluster init`.
@@ -106,6 +112,8 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result
         ClusterSubcommand::PauseHealing(verb) => ha_and_balancing::pause(context, &verb).await,
         ClusterSubcommand::ResumeHealing(verb) => ha_and_balancing::resume(context, &verb).await,
         ClusterSubcommand::Upgrade(verb) => Box::pin(upgrade::run(context, verb)).await,
+        ClusterSubcommand::Shutdown(verb) => shutdown::shut_down(context, &verb).await,
+        ClusterSubcommand::Start => shutdown::start(context).await,
         ClusterSubcommand::Balance(verb) => ha_and_balancing::balance(context, &verb).await,
     }
 }

@@ -68,6 +68,9 @@ macro_rules! verbs {
                 Admin Write POST "/v1/cluster/healing" set_healing(): SetHaRestartMode -> HealingView, "Pause or resume automatic restarts, rebuilds and migrations";
                 Viewer Read GET "/v1/cluster/settings" settings() -> ClusterSettingsView, "The cluster's settings";
                 Admin Write POST "/v1/cluster/settings" set_settings(): SetClusterSettings -> ClusterSettingsView, "Change the cluster's settings";
+                Admin Read GET "/v1/cluster/shutdown" cluster_shutdown() -> ClusterShutdownView, "Progress of the cluster's shutdown";
+                Admin Write POST "/v1/cluster/shutdown" shut_down_cluster() -> ClusterShutdownView, "Shut down all guests, until the hosts have restarted";
+                Admin Write POST "/v1/cluster/start" start_cluster() -> ClusterShutdownView, "Start the VMs again after a shutdown of the cluster";
                 Operator Write POST "/v1/cluster/balance" balance(): BalanceVmsRequest -> LoadBalancePlanView, "Even out the memory and CPU load of the hosts";
                 Viewer Query GET "/v1/nodes/{name}/drain" drain_plan(name) -> DrainPlan, "Plan for draining a node";
                 Admin Start POST "/v1/nodes/{name}/drain" drain_node(name): DrainNode -> NodeView, "Drain a node";
@@ -229,7 +232,7 @@ pub(crate) mod types {
         AbortChaosRequest, AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
         AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
         BackupView, BalanceVmsRequest, BulkAction, BulkResult, ChaosView, CloneSnapshot, ClusterSettingsView,
-        ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm, CreateVolume, DrainNode,
+        ClusterShutdownView, ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm, CreateVolume, DrainNode,
         DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView, GrantGroupRole, GrowVm,
         GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume,
         InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView, LoadBalancePlanView,

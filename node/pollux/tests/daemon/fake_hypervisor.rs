@@ -33,6 +33,7 @@ use pollux_state::{
     vm::{HotpluggableDevice, VmSpec},
 };
 use tokio::sync::{mpsc, watch};
+use tokio_util::task::TaskTracker;
 
 /// Maximum time for a guest to release a device.
 const UNPLUG_TIMEOUT: Duration = Duration::from_secs(8);
@@ -62,6 +63,12 @@ pub(crate) struct FakeHostState {
     pub(crate) grown: Vec<u64>,
     /// Boot count per VM name. A migration does not count.
     pub(crate) boots: BTreeMap<String, u32>,
+    /// The names of the VMs that have booted, in order.
+    pub(crate) boot_order: Vec<String>,
+    /// The names of the VMs whose guests have powered themselves off after a `shutdown_delay`.
+    pub(crate) powered_off: Vec<String>,
+    /// The time that guests need to power off. They succeed only if they are still running by then.
+    pub(crate) shutdown_delay: Duration,
     /// Hosts do not respond when asked whether they could run this VM.
     pub(crate) stall_checks_for: Option<String>,
     /// The VMs that hosts were asked about, and when.
@@ -117,13 +124,15 @@ impl GuestLauncher for FakeHost {
         if order.from == GuestInitialState::Boot {
             memory.write_page(0, &[1; 4096]);
             self.hosts.change(|state| *state.boots.entry(order.spec.name.clone()).or_default() += 1);
+            self.hosts.change(|state| state.boot_order.push(order.spec.name.clone()));
         }
         Ok(Arc::new(DaemonTestFakeGuest {
+            name: order.spec.name.clone(),
             hosts: self.hosts.clone(),
             disks: self.disks.get().cloned(),
             memory: Arc::new(memory),
             events: order.events,
-            runs: AtomicBool::new(false),
+            runs: Arc::default(),
             console: Mutex::default(),
             written: watch::Sender::new(0),
         }))
@@ -187,11 +196,12 @@ impl HostHypervisorBackend for FakeHost {
 }
 
 struct DaemonTestFakeGuest {
+    name: String,
     hosts: FakeHosts,
     disks: Option<Arc<dyn VolumeProvider>>,
     memory: Arc<GuestMemory>,
     events: mpsc::Sender<GuestEvent>,
-    runs: AtomicBool,
+    runs: Arc<AtomicBool>,
     console: Mutex<ConsoleLog>,
     written: watch::Sender<u64>,
 }
@@ -274,11 +284,27 @@ impl Guest for DaemonTestFakeGuest {
     }
 
     async fn power_button(&self) -> Result<(), ReplicatedGuestError> {
-        let FakeHostState { ignores_shutdown, hang, .. } = self.hosts.state();
-        if !ignores_shutdown && self.stalled_volumes().is_empty() {
+        let FakeHostState { ignores_shutdown, hang, shutdown_delay, .. } = self.hosts.state();
+        if ignores_shutdown || !self.stalled_volumes().is_empty() {
+            return Ok(());
+        }
+        if shutdown_delay.is_zero() {
             // A discarded machine has no receiver.
             let _ = self.events.send(if hang { GuestEvent::Hung } else { GuestEvent::Off }).await;
+            return Ok(());
         }
+
+        let name = self.name.clone();
+        let hosts = self.hosts.clone();
+        let runs = self.runs.clone();
+        let events = self.events.clone();
+        TaskTracker::new().spawn(async move {
+            tokio::time::sleep(shutdown_delay).await;
+            if runs.swap(false, Ordering::AcqRel) {
+                hosts.change(|state| state.powered_off.push(name));
+                let _ = events.send(GuestEvent::Off).await;
+            }
+        });
         Ok(())
     }
 

@@ -42,6 +42,8 @@ pub(crate) struct TestCluster {
     hosts: FakeHosts,
     nodes: Vec<TestNode>,
     runtime: Runtime,
+    /// The `--stop-guests` of daemons that start from now on.
+    pub(crate) stop_guests: Duration,
 }
 
 struct TestNode {
@@ -54,16 +56,25 @@ struct TestNode {
 impl TestCluster {
     /// Starts a healthy cluster of `count` nodes.
     pub(crate) fn new(count: u8) -> Self {
-        let cluster = Self::led_by_n1(count);
+        Self::with_stop_guests(count, Duration::ZERO)
+    }
+
+    /// The same, with daemons that give their guests this much time to shut down.
+    pub(crate) fn with_stop_guests(count: u8, stop_guests: Duration) -> Self {
+        let cluster = Self::form(count, stop_guests);
         if count >= 3 {
             cluster.elect("n3");
         }
         cluster
     }
 
-    /// The same for a test about the leader.
+    /// Starts a healthy cluster for a test about the leader.
     pub(crate) fn led_by_n1(count: u8) -> Self {
-        let mut cluster = Self::bootstrap("n1");
+        Self::form(count, Duration::ZERO)
+    }
+
+    fn form(count: u8, stop_guests: Duration) -> Self {
+        let mut cluster = Self::bootstrap_with("n1", stop_guests);
         for number in 2..=count {
             cluster.admit(&format!("n{number}"), &[]);
         }
@@ -73,11 +84,20 @@ impl TestCluster {
 
     /// Starts a single-node cluster. The name is a letter followed by the node's number.
     pub(crate) fn bootstrap(name: &str) -> Self {
+        Self::bootstrap_with(name, Duration::ZERO)
+    }
+
+    fn bootstrap_with(name: &str, stop_guests: Duration) -> Self {
         // Shown if a test fails.
         let _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init();
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let mut cluster =
-            Self { dir: tempfile::tempdir().unwrap(), hosts: FakeHosts::default(), nodes: Vec::new(), runtime };
+        let mut cluster = Self {
+            dir: tempfile::tempdir().unwrap(),
+            hosts: FakeHosts::default(),
+            nodes: Vec::new(),
+            runtime,
+            stop_guests,
+        };
         let (listen, dir) = (address_of(name).to_string(), cluster.state_dir(name).display().to_string());
         cluster.on(name, &["cluster", "init", "--name", name, "--listen", &listen, "--dir", &dir]).success();
         cluster.start(name);
@@ -147,6 +167,7 @@ impl TestCluster {
         let config = DaemonRunConfig {
             metrics: Some(address_of(name)),
             port: Some(port),
+            stop_guests: self.stop_guests,
             ..config(self.state_dir(name), self.socket(name))
         };
         let (shutdown, killed, host) = (ShutdownSignal::default(), CancellationToken::new(), self.hosts.host(name));
@@ -172,6 +193,11 @@ impl TestCluster {
         let node = self.nodes.iter().find(|node| node.name == name).unwrap();
         node.shutdown.restarting.cancel();
         node.shutdown.requested.cancel();
+    }
+
+    /// Asks a daemon to exit. [`Self::stop`] waits for that.
+    pub(crate) fn begin_stop(&self, name: &str) {
+        self.nodes.iter().find(|node| node.name == name).unwrap().shutdown.requested.cancel();
     }
 
     /// Stops a node's daemon gracefully.
@@ -309,7 +335,10 @@ impl TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        self.nodes.iter().for_each(|node| node.shutdown.requested.cancel());
+        for node in &self.nodes {
+            node.shutdown.forced.cancel();
+            node.shutdown.requested.cancel();
+        }
         for node in &mut self.nodes {
             let ended = node.daemon.take().map(JoinHandle::join);
             if !thread::panicking() {

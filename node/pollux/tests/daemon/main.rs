@@ -15,6 +15,7 @@ mod bad_input;
 mod balance;
 mod cli;
 mod cloud_image;
+mod cluster_shutdown;
 mod console;
 mod dead_host;
 mod drain;

@@ -184,6 +184,7 @@ impl ProtocolSimWorld {
             VmStopCause::Operator => !self.oracle.unwanted.contains(&vm),
             VmStopCause::GuestPowerOff | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) => runs,
             VmStopCause::New | VmStopCause::HostLost(_) => true,
+            VmStopCause::Shutdown => before.shutdowns.is_empty(),
         };
         if is_false {
             self.violate(format!("{vm} was given up by {by} because of {cause:?}, which is not true (rule 1)"));

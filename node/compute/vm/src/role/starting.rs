@@ -55,7 +55,8 @@ impl StartingRole {
         if record.desired == (DesiredVmState::Stopped { force: true })
             || record.desired == (DesiredVmState::Stopped { force: false }) && !self.restoring
         {
-            return ReleasingRole::enter(self.generation, VmStopCause::Operator);
+            let cause = if record.stops_for_shutdown { VmStopCause::Shutdown } else { VmStopCause::Operator };
+            return ReleasingRole::enter(self.generation, cause);
         }
         if self.ready && core.confirmed(fx) {
             core.resume(fx, self.generation);

@@ -70,6 +70,7 @@ impl VmCoreTestRig {
             generation: Generation(4),
             phase: STOPPED,
             desired: DesiredVmState::Running,
+            stops_for_shutdown: false,
             home: ME.node,
             autostart: true,
             failed_starts: 0,

@@ -1,5 +1,6 @@
 //! Starting and stopping the daemon.
 
+pub(crate) mod host_exit;
 pub(crate) mod run;
 pub(crate) mod shutdown;
 pub(crate) mod startup_entries;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_agent::KEEP_GUEST_TIMEOUT_MS;
+use pollux_agent::{KEEP_GUEST_TIMEOUT_MS, VmActorRegistry};
 use pollux_leader::draining::evacuate;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -11,8 +11,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api_helpers::DaemonApiService, daemon_context::DaemonContext, error::DaemonRunError,
-    lifecycle::systemd_restart_query,
+    api_helpers::DaemonApiService,
+    daemon_context::DaemonContext,
+    error::DaemonRunError,
+    lifecycle::{host_exit::HostExit, systemd_restart_query},
+    name_list_format::format_names,
 };
 
 /// Time for guests that cannot wait for the next daemon to shut down, in milliseconds. It is short, because the others
@@ -77,15 +80,22 @@ pub(crate) fn keep_timeout(keep: Duration) -> Duration {
 /// Hands the guests over to the next daemon. Those that cannot be kept, or all if no daemon follows, get time to shut
 /// down.
 pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, patience: DaemonShutdownTimeouts) {
-    let Some(vms) = daemon.vms().filter(|_| !daemon.is_witness()) else { return };
+    let Some(vms) = daemon.vms() else { return };
     // They run here afterwards, and are treated like the others.
     vms.finish_takeovers().await;
     if !patience.restarting && (patience.keep.is_zero() || !systemd_restart_query::restart_pending().await) {
-        return shut_down_guests(daemon, patience.stop).await;
+        return shut_down_host(daemon, vms, patience.stop).await;
+    }
+    if daemon.is_witness() {
+        return;
     }
     if !daemon.host.can_keep_guests() {
         tracing::warn!("guests cannot wait for the next daemon without control groups");
-        return shut_down_guests(daemon, patience.stop).await;
+        if !patience.stop.is_zero() {
+            shut_down_guests(daemon, vms, patience.stop).await;
+            report_guests_left(daemon, vms);
+        }
+        return;
     }
     vms.finish_hotplugs().await;
     match tokio::time::timeout(Duration::from_millis(KEEP_GUEST_TIMEOUT_MS), vms.keep_guests()).await {
@@ -102,18 +112,59 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, patience: D
     }
 }
 
+/// Shuts down this host's guests, and those on other hosts that cannot run without it. Takes at most `patience`.
+async fn shut_down_host(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, patience: Duration) {
+    if patience.is_zero() {
+        return;
+    }
+
+    let deadline = Instant::now() + patience;
+    let exit = HostExit::new(daemon);
+    let all_off = async {
+        shut_down_guests(daemon, vms, patience).await;
+        exit.wait_until_free().await;
+        // A lockstep guest may have failed over to this node meanwhile, or have lost its secondary.
+        if !vms.guests_left().is_empty() {
+            vms.stop_guests().await;
+        }
+    };
+    tokio::select! {
+        never = exit.coordinate() => match never {},
+        // After a timeout, the guests that are left are reported below.
+        _ = tokio::time::timeout_at(deadline, all_off) => {}
+    }
+
+    report_guests_left(daemon, vms);
+    let dependent = exit.dependent_vms();
+    if !dependent.is_empty() {
+        let vms = format_names("VM", dependent.iter().map(String::as_str));
+        tracing::warn!(vms, "some guests that need this node did not shut down in time");
+    }
+}
+
 /// Migrates protected VMs away, presses the other guests' power buttons, and waits until they are off. Takes at most
 /// `patience`, half of it for the migrations.
-async fn shut_down_guests(daemon: &Arc<DaemonContext>, patience: Duration) {
-    let Some(vms) = daemon.vms().filter(|_| !patience.is_zero()) else { return };
+async fn shut_down_guests(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, patience: Duration) {
     let deadline = Instant::now() + patience;
     if tokio::time::timeout(patience / 2, evacuate(&DaemonApiService(daemon.clone()))).await.is_err() {
         tracing::warn!("some protected VMs could not be migrated away in time");
     }
     tracing::info!(?patience, "asking the guests to shut down");
-    match tokio::time::timeout_at(deadline, vms.stop_guests()).await {
-        Ok(()) => tracing::info!("the guests are off"),
-        Err(_) => tracing::warn!(?patience, "some guests did not shut down in time; killing them"),
+    // After a timeout, the caller reports the guests that are left.
+    let _ = tokio::time::timeout_at(deadline, vms.stop_guests()).await;
+}
+
+/// Logs each guest that is about to lose its power.
+fn report_guests_left(daemon: &DaemonContext, vms: &VmActorRegistry) {
+    let left = vms.guests_left();
+    if left.is_empty() {
+        return tracing::info!("the guests are off");
+    }
+
+    let state = daemon.applied();
+    for (id, activity) in left {
+        let vm = state.vms.get(&id).map(|vm| vm.spec.name.as_str());
+        tracing::warn!(vm, %activity, "the guest did not shut down in time; killing it");
     }
 }
 

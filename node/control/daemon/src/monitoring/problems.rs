@@ -39,6 +39,7 @@ pub(crate) fn collect(
 ) -> Vec<Problem> {
     let down = down_from_views(nodes);
     let mut problems = log_problems(state, status, quorum);
+    problems.extend(crate::nodes::cluster_shutdown::problem(state));
     problems.extend(node_problems(state, nodes, &down));
     problems.extend(crate::nodes::uplink_monitor::problems(state, &down));
     problems.extend(vm_problems(state, &down));
@@ -250,12 +251,14 @@ pub(crate) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -
         return Default::default();
     }
     let (halt, (no_capacity, vms)) =
-        (state.suspension(down, now).map(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
+        (state.suspension(down, now).and_then(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
     (halt.into_iter().chain(no_capacity).collect(), vms)
 }
 
-fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
-    match halt {
+fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Option<Problem> {
+    Some(match halt {
+        // The shutdown has a problem of its own.
+        HaSuspension::Shutdown => return None,
         HaSuspension::Paused(until) => Problem::new(
             ProblemCode::HealingPaused,
             format!(
@@ -272,7 +275,7 @@ fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
             ),
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`",
         ),
-    }
+    })
 }
 
 /// Nodes whose VMs could not restart elsewhere, and those VMs.

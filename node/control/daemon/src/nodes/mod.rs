@@ -3,6 +3,7 @@
 pub(crate) mod bind_address;
 pub(crate) mod ca_key_replication;
 pub(crate) mod clock_skew;
+pub(crate) mod cluster_shutdown;
 pub(crate) mod dead_host_problems;
 pub(crate) mod host_check;
 pub(crate) mod host_info;

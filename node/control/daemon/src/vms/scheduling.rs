@@ -249,6 +249,20 @@ impl Hosts for DaemonApiService {
         self.settings().await
     }
 
+    async fn cluster_shutdown(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
+        Ok(self.shutdown_view().await)
+    }
+
+    async fn shut_down_cluster(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
+        self.propose(Command::ShutDownCluster {}).await?;
+        Ok(self.shutdown_view().await)
+    }
+
+    async fn start_cluster(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
+        self.end_shutdown().await?;
+        Ok(self.shutdown_view().await)
+    }
+
     async fn add_link(&self, name: &str, request: pollux_api::AddNodeLink) -> Result<NodeView, ApiError> {
         let state = self.state().await;
         self.propose(self.link_command(&state, find_node(&state, name)?, &request).await?).await?;

@@ -62,6 +62,7 @@ impl fmt::Display for RebuildWait {
             Self::Off { why } => write!(f, "{why}, and automatic rebuilds are off"),
             Self::Delay { why, left_ms } => write!(f, "{why}; the rebuild starts in {}", duration(*left_ms)),
             Self::Suspended(HaSuspension::Paused(_)) => f.write_str("a user has paused healing"),
+            Self::Suspended(HaSuspension::Shutdown) => f.write_str("the cluster is shut down"),
             Self::Suspended(HaSuspension::Storm { .. }) => {
                 f.write_str("healing is suspended, because many nodes failed together")
             }

@@ -42,6 +42,8 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("cluster set", "settings"),
     ("cluster show", "settings"),
     ("cluster share-key", "node"),
+    ("cluster shutdown", "cluster-shutdown"),
+    ("cluster start", "cluster-shutdown"),
     ("cluster status", "cluster"),
     ("cluster token", "token"),
     ("cluster upgrade", "list of node"),

@@ -182,6 +182,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("lab-web", JsonShape::from_example(&json!({ "url": "x", "key": "x" }))),
         ("balanced", JsonShape::of::<LoadBalancePlanView>()),
         ("cloned", JsonShape::of::<SnapshotCloneResultView>()),
+        ("cluster-shutdown", JsonShape::of::<ClusterShutdownView>()),
         ("drain-plan", JsonShape::of::<DrainPlan>()),
         ("healing", JsonShape::of::<HealingView>()),
         ("lockstep-preflight", JsonShape::of::<LockstepPreflight>()),

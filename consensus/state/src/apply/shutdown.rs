@@ -1,0 +1,105 @@
+//! Records exiting daemons, and the phases of a cluster's shutdown.
+
+use alloc::{collections::BTreeSet, format};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{
+    command::{ApplyOutcome, Refusal},
+    id::{Incarnation, NodeId, OpId},
+    node::Node,
+    shutdown::{ClusterShutdown, ShutdownPhase},
+    vm::VmPlacementPriority,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn announce_exit(&mut self, incarnation: Incarnation) -> ApplyResult {
+        let node = self.current_proposer(incarnation)?;
+        let id = node.id;
+        let text = format!("{} is shutting down", node.name);
+        if self.state.shutdowns.exiting.insert(id) {
+            self.event(EventSubject::node(id), text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn end_quorum(&mut self, incarnation: Incarnation) -> ApplyResult {
+        let node = self.current_proposer(incarnation)?;
+        let id = node.id;
+        let text =
+            format!("the quorum ends with the shutdown of {}: the guests that need it shut down first", node.name);
+        if !self.state.shutdowns.is_cluster_stopping() {
+            self.enter_shutdown_phase(ShutdownPhase::QuorumEnding);
+            self.event(EventSubject::node(id), text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn shut_down_cluster(&mut self) -> ApplyResult {
+        // Every host may ask when its UPS runs low. Only the first request counts, so that none awaits fewer hosts.
+        if matches!(self.state.shutdowns.phase(), Some(ShutdownPhase::Requested { .. })) {
+            return Ok(ApplyOutcome::Done);
+        }
+
+        let down = &self.state.availability.down;
+        let is_up = |node: &&Node| node.incarnation != Incarnation::default() && !down.contains(&node.id);
+        let hosts = self.state.hosts().filter(is_up).map(|node| node.id).collect();
+        self.enter_shutdown_phase(ShutdownPhase::Requested { hosts, restarted: BTreeSet::new() });
+        self.event(EventSubject::default(), "the cluster is being shut down: all guests shut down");
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn resume_vms(&mut self, after: OpId, priority: Option<VmPlacementPriority>) -> ApplyResult {
+        if self.state.shutdowns.cluster.as_ref().is_none_or(|shutdown| shutdown.id != after) {
+            return Err(Refusal::invalid("shutdown", "it has entered another phase meanwhile; try again"));
+        }
+
+        if self.state.shutdowns.is_cluster_stopping() {
+            self.event(EventSubject::default(), "the shutdown is over: the VMs start again, by priority");
+        }
+        match priority {
+            Some(priority) => self.enter_shutdown_phase(ShutdownPhase::Starting { priority }),
+            None => self.state.shutdowns.cluster = None,
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Records that a new daemon runs on `node`.
+    pub(super) fn end_exit(&mut self, node: NodeId) {
+        let shutdowns = &mut self.state.shutdowns;
+        shutdowns.exiting.remove(&node);
+        if let Some(ClusterShutdown { phase: ShutdownPhase::Requested { restarted, .. }, .. }) = &mut shutdowns.cluster
+        {
+            restarted.insert(node);
+        }
+    }
+
+    /// Stops waiting for a node that was removed.
+    pub(super) fn forget_exit(&mut self, node: NodeId) {
+        let shutdowns = &mut self.state.shutdowns;
+        shutdowns.exiting.remove(&node);
+        if let Some(ShutdownPhase::Requested { hosts, restarted }) =
+            shutdowns.cluster.as_mut().map(|shutdown| &mut shutdown.phase)
+        {
+            hosts.remove(&node);
+            restarted.remove(&node);
+        }
+    }
+
+    fn enter_shutdown_phase(&mut self, phase: ShutdownPhase) {
+        self.state.shutdowns.cluster = Some(ClusterShutdown { id: self.proposal.id, phase });
+    }
+
+    /// The proposer, if `incarnation` is still its daemon. The last proposal of an exiting daemon may arrive late, and
+    /// must not stop guests after its host is back.
+    fn current_proposer(&self, incarnation: Incarnation) -> Result<&Node, Refusal> {
+        let node = self.node(self.proposal.by)?;
+        if self.rules.compare_incarnation && node.incarnation != incarnation {
+            return Err(Refusal::AnotherLife {
+                node: node.name.clone(),
+                after: incarnation,
+                current: node.incarnation,
+            });
+        }
+        Ok(node)
+    }
+}

@@ -1,0 +1,201 @@
+//! Orderly shutdown of hosts and of the whole cluster (ADR 0068).
+//!
+//! A guest needs more than its own host to shut down: a quorum renews its lease and evicts failed replicas, and other
+//! hosts may have its disks. So a daemon announces its exit, and stays until the guests that depend on it are off.
+//!
+//! ```text
+//!            ShutDownCluster                         ResumeVms          ResumeVms, without a priority
+//!   (none) ------------------> Requested ----------> Starting { .. } -------------------------------> (none)
+//!      |                          ^                     ^   |  ^
+//!      |     EndQuorum            |                     |   '--'  once for each priority
+//!      '---------------------> QuorumEnding ------------'
+//! ```
+//! None of this changes a VM's desired state, or who may run it. It only asks guests to stop, and delays their start.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ClusterState,
+    failure_detector::{LivenessVerdict, NodeHealth},
+    id::{NodeId, OpId},
+    vm::{DiskRole, Protection, Vm, VmPlacementPriority},
+    volume::Volume,
+};
+
+/// The shutdowns in progress.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Shutdowns {
+    /// Nodes whose daemon has announced its exit, until their next daemon starts.
+    pub exiting: BTreeSet<NodeId>,
+    /// The shutdown of the whole cluster.
+    pub cluster: Option<ClusterShutdown>,
+}
+
+/// A shutdown of the whole cluster, until all its VMs may start again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterShutdown {
+    /// The proposal that began the current phase. A late proposal about an earlier phase is refused.
+    pub id: OpId,
+    /// The current phase.
+    pub phase: ShutdownPhase,
+}
+
+/// The phase of a [`ClusterShutdown`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShutdownPhase {
+    /// A user has asked for it: all guests shut down.
+    Requested {
+        /// The hosts that were up at that time.
+        hosts: BTreeSet<NodeId>,
+        /// The nodes whose daemon has started again since.
+        restarted: BTreeSet<NodeId>,
+    },
+    /// Too few voters will be left: the guests that need a quorum shut down.
+    QuorumEnding,
+    /// The hosts are back.
+    Starting {
+        /// The lowest priority whose VMs may start.
+        priority: VmPlacementPriority,
+    },
+}
+
+/// The reason why a guest has to be off, whatever its desired state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownReason {
+    /// A user has shut down the cluster.
+    Requested,
+    /// It needs the quorum, which is ending.
+    QuorumEnding,
+    /// Its primary and its secondary are both exiting.
+    PairExiting,
+    /// All in-sync replicas of one of its disks are on exiting nodes, such as this one.
+    DiskExiting(NodeId),
+}
+
+/// The fate of the quorum once all exiting nodes are gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuorumOutlook {
+    /// A majority of the voters stays.
+    Holds,
+    /// No majority stays.
+    Ends,
+    /// It depends on voters that are neither known to be alive nor to be down, as just after an election.
+    Undecided,
+}
+
+impl Shutdowns {
+    /// True if nothing is shutting down.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.exiting.is_empty() && self.cluster.is_none()
+    }
+
+    /// The phase of the cluster's shutdown, if there is one.
+    #[must_use]
+    pub fn phase(&self) -> Option<&ShutdownPhase> {
+        self.cluster.as_ref().map(|shutdown| &shutdown.phase)
+    }
+
+    /// True from the beginning of the cluster's shutdown until its first VMs may start again.
+    #[must_use]
+    pub fn is_cluster_stopping(&self) -> bool {
+        matches!(self.phase(), Some(ShutdownPhase::Requested { .. } | ShutdownPhase::QuorumEnding))
+    }
+
+    /// Predicts whether `voters` keep their quorum, from the leader's view of their `health`.
+    #[must_use]
+    pub fn quorum_outlook(&self, voters: &[NodeId], health: &[NodeHealth]) -> QuorumOutlook {
+        let may_stay = |node: &&NodeHealth| {
+            voters.contains(&node.node)
+                && !self.exiting.contains(&node.node)
+                && node.verdict != LivenessVerdict::Down
+                && node.log.failure().is_none()
+        };
+        let candidates: Vec<&NodeHealth> = health.iter().filter(may_stay).collect();
+        // A new leader considers every node alive before its first heartbeat.
+        let alive =
+            candidates.iter().filter(|node| node.verdict == LivenessVerdict::Alive && node.incarnation.is_some());
+
+        let majority = voters.len() / 2 + 1;
+        if alive.count() >= majority {
+            QuorumOutlook::Holds
+        } else if candidates.len() < majority {
+            QuorumOutlook::Ends
+        } else {
+            QuorumOutlook::Undecided
+        }
+    }
+}
+
+impl ClusterState {
+    /// The reason why the guest of `vm` has to shut down and stay off for now, if there is one.
+    #[must_use]
+    pub fn shutdown_reason(&self, vm: &Vm) -> Option<ShutdownReason> {
+        match self.shutdowns.phase() {
+            Some(ShutdownPhase::Requested { .. }) => return Some(ShutdownReason::Requested),
+            Some(ShutdownPhase::QuorumEnding) if self.needs_quorum(vm) => return Some(ShutdownReason::QuorumEnding),
+            Some(ShutdownPhase::QuorumEnding | ShutdownPhase::Starting { .. }) | None => {}
+        }
+
+        let exiting = &self.shutdowns.exiting;
+        if exiting.is_empty() {
+            return None;
+        }
+        let host = vm.location();
+        if exiting.contains(&host) && vm.pair.as_ref().is_some_and(|pair| exiting.contains(&pair.secondary.node)) {
+            return Some(ShutdownReason::PairExiting);
+        }
+
+        // A disk on the VM's own host alone is no reason: that host stops its guests itself, or migrates them first.
+        self.data_volumes(vm)
+            .filter(|volume| self.in_sync_nodes(volume).all(|node| exiting.contains(&node)))
+            .find_map(|volume| self.in_sync_nodes(volume).find(|node| *node != host))
+            .map(ShutdownReason::DiskExiting)
+    }
+
+    /// True if `vm` must not start yet, because of a shutdown or because higher priorities come first after one.
+    #[must_use]
+    pub fn is_start_deferred(&self, vm: &Vm) -> bool {
+        match self.shutdowns.phase() {
+            Some(ShutdownPhase::Requested { .. } | ShutdownPhase::QuorumEnding) => true,
+            Some(ShutdownPhase::Starting { priority }) if vm.spec.priority > *priority => true,
+            Some(ShutdownPhase::Starting { .. }) | None => self.shutdown_reason(vm).is_some(),
+        }
+    }
+
+    /// True if `node` runs `vm`, is its secondary, or has an in-sync replica of one of its disks.
+    #[must_use]
+    pub fn serves_guest(&self, node: NodeId, vm: &Vm) -> bool {
+        vm.location() == node || vm.has_copy_on(node) || self.disk_nodes(vm).any(|other| other == node)
+    }
+
+    /// True if `node` has the only in-sync replicas of one of the disks of `vm`.
+    #[must_use]
+    pub fn has_only_copy_of_a_disk(&self, node: NodeId, vm: &Vm) -> bool {
+        self.data_volumes(vm).any(|volume| self.in_sync_nodes(volume).all(|other| other == node))
+    }
+
+    /// True if the guest would hang without a quorum: it needs a lease or a secondary (safety rule 6), or its writes
+    /// would wait for the eviction of another host's replica (safety rule 12).
+    fn needs_quorum(&self, vm: &Vm) -> bool {
+        vm.protection != Protection::None || self.disk_nodes(vm).any(|node| node != vm.location())
+    }
+
+    /// The nodes with in-sync replicas of the disks of `vm`.
+    fn disk_nodes<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = NodeId> + 'a {
+        self.data_volumes(vm).flat_map(|volume| self.in_sync_nodes(volume))
+    }
+
+    /// The disks of `vm`. A guest can do without its ISOs, firmware variables and TPM state for a while.
+    fn data_volumes<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
+        let disks = vm.spec.disks.iter().filter(|disk| disk.role == DiskRole::Data);
+        disks.filter_map(|disk| self.volumes.get(&disk.volume))
+    }
+
+    fn in_sync_nodes<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = NodeId> + 'a {
+        volume.set.iter().filter_map(|replica| self.node_of_replica(volume, *replica))
+    }
+}

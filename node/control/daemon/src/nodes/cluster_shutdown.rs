@@ -1,0 +1,111 @@
+//! The shutdown of the whole cluster as users see it: its API and its problems.
+
+use pollux_api::{ApiError, ClusterShutdownView, ErrorCode, Problem, ProblemCode};
+use pollux_state::{
+    ClusterState, Command,
+    shutdown::{ShutdownPhase, ShutdownReason},
+    vm::{Vm, VmPlacementPriority},
+};
+
+use crate::{
+    api_helpers::{DaemonApiService, down_nodes},
+    name_list_format::format_names,
+};
+
+const REQUESTED_ADVICE: &str = "the VMs start when the hosts have restarted. To start them now: `pollux cluster start`";
+const QUORUM_ADVICE: &str = "start the hosts again; the VMs start when a majority of the voters is back";
+
+impl DaemonApiService {
+    pub(crate) async fn shutdown_view(&self) -> ClusterShutdownView {
+        let down = down_nodes(self.health().await.as_ref());
+        let state = self.applied();
+
+        let mut running = Vec::new();
+        let mut unreachable = Vec::new();
+        for vm in state.vms.values() {
+            match vm.phase.owner() {
+                Some(owner) if down.contains(&owner.node) => unreachable.push(vm.spec.name.clone()),
+                Some(_) => running.push(vm.spec.name.clone()),
+                None => {}
+            }
+        }
+        ClusterShutdownView {
+            shut_down: state.shutdowns.is_cluster_stopping(),
+            starting: matches!(state.shutdowns.phase(), Some(ShutdownPhase::Starting { .. })),
+            running,
+            unreachable,
+            awaited_hosts: awaited_hosts(&state).into_iter().map(str::to_owned).collect(),
+        }
+    }
+
+    /// Ends a shutdown that a user has requested, if there is one.
+    pub(crate) async fn end_shutdown(&self) -> Result<(), ApiError> {
+        let state = self.state().await;
+        let Some(shutdown) = &state.shutdowns.cluster else { return Ok(()) };
+        match shutdown.phase {
+            ShutdownPhase::Requested { .. } => {
+                let command = Command::ResumeVms { after: shutdown.id, priority: Some(VmPlacementPriority::High) };
+                self.propose(command).await.map(drop)
+            }
+            ShutdownPhase::QuorumEnding => {
+                let message = "the VMs cannot start: a majority of the voters is down or shutting down";
+                Err(ApiError::new(ErrorCode::FailedPrecondition, message).todo(QUORUM_ADVICE))
+            }
+            ShutdownPhase::Starting { .. } => Ok(()),
+        }
+    }
+}
+
+fn awaited_hosts(state: &ClusterState) -> Vec<&str> {
+    let Some(ShutdownPhase::Requested { hosts, restarted }) = state.shutdowns.phase() else { return Vec::new() };
+    hosts.difference(restarted).filter_map(|host| state.name_of(*host)).collect()
+}
+
+/// The problem of a cluster that is shut down.
+pub(crate) fn problem(state: &ClusterState) -> Option<Problem> {
+    match state.shutdowns.phase()? {
+        ShutdownPhase::Requested { .. } => {
+            let awaited = awaited_hosts(state);
+            let mut what = "a user has shut down the cluster".to_owned();
+            if !awaited.is_empty() {
+                what += &format!("; not restarted yet: {}", format_names("host", awaited));
+            }
+            Some(Problem::new(ProblemCode::ShutDown, what, REQUESTED_ADVICE))
+        }
+        ShutdownPhase::QuorumEnding => {
+            let what = "the VMs that need a quorum are shut down, because too many voters are down or shutting down";
+            Some(Problem::new(ProblemCode::ShutDown, what, QUORUM_ADVICE))
+        }
+        ShutdownPhase::Starting { .. } => None,
+    }
+}
+
+/// The problem of a VM that a shutdown keeps off.
+pub(crate) fn vm_problem(state: &ClusterState, vm: &Vm) -> Option<Problem> {
+    let (why, todo) = match state.shutdown_reason(vm)? {
+        ShutdownReason::Requested => ("a user has shut down the cluster".to_owned(), REQUESTED_ADVICE.to_owned()),
+        ShutdownReason::QuorumEnding => {
+            ("too many voters are down or shutting down".to_owned(), QUORUM_ADVICE.to_owned())
+        }
+        ShutdownReason::PairExiting => {
+            ("its primary and its secondary are shutting down".to_owned(), "none: it then starts again".to_owned())
+        }
+        ShutdownReason::DiskExiting(node) => {
+            let host = state.node_name(node);
+            let todo = format!("start {host} again. If it is permanently lost, see `pollux cluster status`");
+            (format!("it needs a disk on {host}, which was shut down"), todo)
+        }
+    };
+    let name = &vm.spec.name;
+    Some(Problem::new(ProblemCode::ShutDown, format!("VM {name} has to stay off: {why}"), todo).vms([name]))
+}
+
+/// Refuses to start a VM that a shutdown keeps off.
+pub(crate) fn check_startable(state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
+    match vm_problem(state, vm) {
+        Some(Problem { what, todo, subjects, .. }) => {
+            Err(ApiError::new(ErrorCode::FailedPrecondition, what).about(subjects).todo(todo))
+        }
+        None => Ok(()),
+    }
+}
