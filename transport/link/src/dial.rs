@@ -104,8 +104,6 @@ pub(crate) async fn connection(
     key: ConnectionKey,
     until: Instant,
 ) -> Result<quinn::Connection, DialError> {
-    let now = shared.moved.lock().get(&to.address).copied();
-    let to = &PeerAddress { address: now.unwrap_or(to.address), ..*to };
     loop {
         match step(shared, to, key)? {
             NextDialAction::Use(connection) => return Ok(connection),
@@ -150,16 +148,35 @@ fn step(shared: &Arc<EndpointState>, to: &PeerAddress, key: ConnectionKey) -> Re
     let (sender, outcome) = watch::channel(None);
     peers.insert(key, DialState::Dialling { outcome: outcome.clone(), failures });
     drop(peers);
-    shared.tasks.spawn(attempt(shared.clone(), *to, key, sender));
+    shared.tasks.spawn(attempt(shared.clone(), *to, key, failures, sender));
     Ok(NextDialAction::Join(outcome))
 }
 
-async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, key: ConnectionKey, sender: watch::Sender<DialOutcome>) {
+/// The address for the next attempt after `failures` in a row.
+///
+/// A peer may have moved away from its recorded address. But the record may also be current already, and name the
+/// former address of another peer, as after a swap. Only the certificate can tell, so attempts alternate.
+fn address_to_dial(shared: &EndpointState, recorded: SocketAddr, failures: u32) -> SocketAddr {
+    let moved_to = shared.moved.lock().get(&recorded).copied();
+    match moved_to {
+        Some(address) if failures.is_multiple_of(2) => address,
+        Some(_) | None => recorded,
+    }
+}
+
+async fn attempt(
+    shared: Arc<EndpointState>,
+    to: PeerAddress,
+    key: ConnectionKey,
+    failures: u32,
+    sender: watch::Sender<DialOutcome>,
+) {
     let waited = quic_config::dial_timeout(key.class);
+    let dialled = PeerAddress { address: address_to_dial(&shared, to.address, failures), ..to };
     let result = tokio::select! {
         () = shared.stop.cancelled() => return,
-        result = timeout(waited, open(&shared, &to, key)) => {
-            result.unwrap_or(Err(DialError::Unreachable { address: to.address, waited }))
+        result = timeout(waited, open(&shared, &dialled, key)) => {
+            result.unwrap_or(Err(DialError::Unreachable { address: dialled.address, waited }))
         }
     };
     record_attempt(&shared, &to, key, &result);

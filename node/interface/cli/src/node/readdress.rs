@@ -42,7 +42,12 @@ fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), CliError> {
 }
 
 pub(crate) fn run(format: OutputFormat, verb: ReaddressArgs) -> Result<(), CliError> {
-    let moved: BTreeMap<_, _> = verb.moved.into_iter().collect();
+    let mut moved = BTreeMap::new();
+    for (old, new) in verb.moved {
+        if let Some(other) = moved.insert(old, new).filter(|other| *other != new) {
+            return Err(CliError::usage(format!("--moved gives {old} two new addresses, {other} and {new}")));
+        }
+    }
     let report = readdress(&verb.dir, verb.listen, &moved).map_err(|error| {
         let exit = match error {
             ReaddressError::NoNode(_) => CliExit::NotFound,
