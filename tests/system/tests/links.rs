@@ -1,7 +1,9 @@
 //! With two links between the nodes, the failure of either costs nothing.
 
+use std::net::TcpStream;
+
 use pollux_lab::LabPort;
-use pollux_system_tests::{SETTLE, TestCluster, exit, wait_until};
+use pollux_system_tests::{SETTLE, TestCluster, assert_succeeds, exit, wait_until};
 use serde_json::Value;
 
 /// The bytes that a node has sent on an interface.
@@ -54,4 +56,33 @@ fn lockstep_and_disk_writes_continue_when_either_link_fails() {
     cluster.wait_vm("n1", "the pair to end", |vm| vm.secondary.is_none());
     guest.check_disk();
     monitor.finish().assert_nothing_lost(&boot);
+}
+
+/// systemd-networkd removes the address of an interface without a carrier.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn daemon_restarts_while_link_0_has_no_address() {
+    let cluster = TestCluster::start_with_two_links(3);
+    let (guest, boot) = cluster.boot_vm("n3");
+    let ip = |verb| {
+        assert_succeeds(&mut cluster.host("n3").command(&["ip", "address", verb, "10.77.0.3/24", "dev", "cluster0"]))
+    };
+    cluster.host("n3").set_daemon_args(&["--metrics", "10.77.0.3:9700"]).unwrap();
+    cluster.lab().set_plugged("n3", LabPort::Link0, false).unwrap();
+    ip("delete");
+
+    cluster.restart_keeping_guests("n3");
+    assert_eq!(guest.boot_id(), boot);
+    let status = || -> Value { cluster.run("n1", "cluster status").json() };
+    wait_until("the failed link to be reported", status, |status| status["problems"][0]["code"] == "link_down");
+
+    // The address returns, and is used without another restart.
+    ip("add");
+    cluster.heal();
+    cluster.wait_healthy();
+    cluster.lab().set_plugged("n3", LabPort::Link1, false).unwrap();
+    cluster.migrate("n3", "n1");
+    assert_eq!(guest.boot_id(), boot);
+    let scraped = cluster.host("n1").in_netns(|| TcpStream::connect("10.77.0.3:9700")).unwrap();
+    scraped.expect("the metrics port is open");
 }

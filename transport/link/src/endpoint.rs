@@ -71,6 +71,8 @@ impl Default for QuicEndpointLimits {
 pub struct QuicEndpointOptions {
     /// The address to listen on; port 0 selects any free port.
     pub address: SocketAddr,
+    /// Binds `address` even if no interface has it. It then works as soon as one does, like the other links.
+    pub freebind: bool,
     /// The identity of this node.
     pub identity: NodeTlsIdentity,
     /// The limits.
@@ -88,7 +90,7 @@ impl QuicEndpointOptions {
     #[must_use]
     pub fn new(address: SocketAddr, identity: NodeTlsIdentity) -> Self {
         let limits = QuicEndpointLimits::default();
-        Self { address, identity, limits, moved: BTreeMap::new(), socket: None, version: VERSION }
+        Self { address, freebind: false, identity, limits, moved: BTreeMap::new(), socket: None, version: VERSION }
     }
 }
 
@@ -138,7 +140,7 @@ impl QuicEndpoint {
     /// # Errors
     /// If the address cannot be bound or the identity cannot be used.
     pub fn bind(options: QuicEndpointOptions, service: Arc<dyn PeerRequestHandler>) -> Result<Self, EndpointBindError> {
-        let QuicEndpointOptions { address, identity, limits, moved, socket, version } = options;
+        let QuicEndpointOptions { address, freebind, identity, limits, moved, socket, version } = options;
         let at = |source| EndpointBindError::Socket { address, source };
         let counters = Arc::new(AtomicCounters::default());
         let tls = TlsConfigs::new(&identity, counters.clone())?;
@@ -148,7 +150,7 @@ impl QuicEndpoint {
         let seed = socket.as_ref().map(|socket| socket.seed);
         let socket = match socket {
             Some(simulated) => MultiLinkSocket::new(simulated.socket, None),
-            None => open_socket(address, false)
+            None => open_socket(address, freebind)
                 .and_then(|main| MultiLinkSocket::new(runtime.wrap_udp_socket(main.try_clone()?)?, Some(main))),
         };
         let socket = socket.map_err(at)?;

@@ -143,7 +143,7 @@ pub async fn run_with(
     let _lock = dir.lock()?;
     let metrics_listener = match config.metrics {
         Some(address) => {
-            let bound = TcpListener::bind(address).await;
+            let bound = bind_address::listen_tcp(address);
             Some(bound.map_err(|source| MetricsError::Listen { address, source })?)
         }
         None => None,
@@ -443,10 +443,15 @@ async fn open_daemon(
     let service = Arc::new(PeerService::default());
     let mut binding = QuicEndpointOptions::new(node.listen, identity.clone());
     binding.moved.clone_from(&node.moved);
-    let Some(endpoint) = bind_address::bind(binding, service.clone(), stop, &config.socket).await? else {
-        return Ok(None);
-    };
+    // Only the log knows whether the node has other links, and the log needs the endpoint.
+    binding.freebind = true;
+    let endpoint = QuicEndpoint::bind(binding, service.clone())?;
     let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
+    if !bind_address::wait_until_reachable(node.listen, &consensus, stop, &config.socket).await {
+        consensus.shutdown().await;
+        endpoint.close().await;
+        return Ok(None);
+    }
     let daemon = Arc::new_cyclic(|weak_self| DaemonContext {
         weak_self: weak_self.clone(),
         dir: StateDir::open(&config.dir),

@@ -1,12 +1,18 @@
-//! Binds the node's address at startup. The address may appear late, or differ from the one in the cluster state.
+//! The node's address at startup. It may appear late, or differ from the one in the cluster state.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{SocketAddr, UdpSocket},
+    path::Path,
+    time::Duration,
+};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_link::{EndpointBindError, PeerRequestHandler, QuicEndpoint, QuicEndpointOptions};
-use pollux_raft::LivenessVerdict;
+use pollux_raft::{Consensus, LivenessVerdict};
 use pollux_state::id::NodeId;
 use pollux_state_dir::dir::{self, NodeConfigFile};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
 use crate::{api_helpers::reject_requests_while, daemon_context::DaemonContext};
@@ -16,34 +22,54 @@ const POLL_MS: u64 = 500;
 /// Time limit for one request to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Binds the node's address once the host has it: the network may come up late after a boot. Until then, requests on
-/// `socket` fail with an explanation. Returns `None` if `stop` comes first.
-pub(crate) async fn bind(
-    binding: QuicEndpointOptions,
-    service: Arc<dyn PeerRequestHandler>,
+/// Waits until the host has the node's address, unless the node has other links: the network may come up late after a
+/// boot. Until then, requests on `socket` fail with an explanation. Returns `false` if `stop` comes first.
+pub(crate) async fn wait_until_reachable(
+    address: SocketAddr,
+    consensus: &Consensus,
     stop: &CancellationToken,
     socket: &Path,
-) -> Result<Option<QuicEndpoint>, EndpointBindError> {
-    let address = match QuicEndpoint::bind(binding.clone(), service.clone()) {
-        Err(EndpointBindError::Socket { address, source }) if is_missing(&source) => address,
-        bound => return bound.map(Some),
+) -> bool {
+    if !is_missing(address) {
+        return true;
+    }
+    let has_links = || {
+        let state = consensus.watch().borrow().state.clone();
+        state.nodes.get(&consensus.node()).is_some_and(|node| !node.links.is_empty())
     };
+    if has_links() {
+        tracing::warn!(%address, "no network interface has the address of link 0; using the other links until one does");
+        return true;
+    }
+
     let why = missing_address_error(address);
     tracing::warn!("{}; {}", why.message, why.todo);
-    let retrying = async {
-        while stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(POLL_MS))).await.is_some() {
-            match QuicEndpoint::bind(binding.clone(), service.clone()) {
-                Err(EndpointBindError::Socket { source, .. }) if is_missing(&source) => {}
-                bound => return bound.map(Some),
-            }
+    let waiting = stop.run_until_cancelled(async {
+        while is_missing(address) && !has_links() {
+            tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
         }
-        Ok(None)
-    };
-    reject_requests_while(socket, "the startup status", why, retrying).await
+    });
+    reject_requests_while(socket, "the startup status", why, waiting).await.is_some()
 }
 
-fn is_missing(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::AddrNotAvailable
+/// Listens on a TCP address, even if that belongs to a link that is down.
+pub(crate) fn listen_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    const BACKLOG: u32 = 1_024;
+    if is_missing(address) {
+        tracing::warn!(%address, "no network interface has this address yet; listening on it anyway");
+    }
+
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    rustix::net::sockopt::set_ip_freebind(&socket, true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// True if no interface of this host has the IP address.
+fn is_missing(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 /// The API error while the host lacks the node's address.
@@ -68,7 +94,9 @@ async fn has_current_addresses(daemon: &DaemonContext, moved: &BTreeMap<SocketAd
     }
 
     let is_alive = |node: NodeId| {
-        health.iter().any(|seen| seen.node == node && seen.verdict == LivenessVerdict::Alive && seen.incarnation.is_some())
+        health
+            .iter()
+            .any(|seen| seen.node == node && seen.verdict == LivenessVerdict::Alive && seen.incarnation.is_some())
     };
     daemon.applied().nodes.values().all(|node| !moved.contains_key(&node.address) || is_alive(node.id))
 }
