@@ -116,6 +116,8 @@ pub const TEAMS_SINCE: u32 = 7;
 pub const BACKUP_INVENTORY_SINCE: u32 = 8;
 /// The level from which daemons announce their exit, and the cluster can be shut down as a whole.
 pub const SHUTDOWN_SINCE: u32 = 8;
+/// The level from which a node may join at the address of one that is down.
+pub const ADDRESS_REUSE_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.

@@ -11,7 +11,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
     command::{ApplyOutcome, JoinTokenRefusal, Refusal},
-    feature_level::{HEALING_SINCE, TOKEN_CLOCKS_SINCE},
+    feature_level::{ADDRESS_REUSE_SINCE, HEALING_SINCE, TOKEN_CLOCKS_SINCE},
     id::{ClusterId, Incarnation, NodeId},
     limits::{BRIDGE_MAX, BRIDGES_MAX, ClusterLimits, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX},
     node::{HostCapabilities, JoinTokenRecord, Node},
@@ -91,12 +91,7 @@ impl LogEntryApplier<'_> {
         }
         self.check_name_free(name)?;
         check_address(address)?;
-        // A node that never started may be a join whose answer was lost, so it does not block the address.
-        let started = |node: &&Node| node.address == address && node.incarnation != Incarnation::default();
-        if let Some(other) = self.state.nodes.values().find(started) {
-            let reason = format!("{address} is the address of {}; give this node another", other.name);
-            return Err(Refusal::invalid("address", reason));
-        }
+        self.check_address_free(address)?;
         if let Some(other) = self.state.nodes.values().find(|node| node.key == key) {
             let reason = format!("{} has the same key; a new node must generate a new one", other.name);
             return Err(Refusal::invalid("key", reason));
@@ -158,6 +153,30 @@ impl LogEntryApplier<'_> {
             self.state.settings.rebuild = RebuildPolicy::After(REBUILD_AFTER_MS_DEFAULT);
         }
         Ok(ApplyOutcome::Incarnation(incarnation))
+    }
+
+    /// Checks that a joining node does not take the address of one that still uses it.
+    fn check_address_free(&self, address: SocketAddr) -> Result<(), Refusal> {
+        // A node that never started may be a join whose answer was lost, so it does not block the address.
+        let started = |node: &&Node| node.address == address && node.incarnation != Incarnation::default();
+        for other in self.state.nodes.values().filter(started) {
+            let name = &other.name;
+            if self.state.level < ADDRESS_REUSE_SINCE {
+                return Err(Refusal::invalid(
+                    "address",
+                    format!("{address} is the address of {name}; give this node another"),
+                ));
+            }
+            // A reinstalled host has to join before its old node is removed, or the replicas in its pools are lost.
+            if !self.state.availability.down.contains(&other.id) {
+                let reason = format!(
+                    "{address} is the address of {name}, which is not down; give this node another. If this host was \
+                     {name}, try again when `pollux node list` shows {name} as down"
+                );
+                return Err(Refusal::invalid("address", reason));
+            }
+        }
+        Ok(())
     }
 
     fn check_name_free(&self, name: &str) -> Result<(), Refusal> {

@@ -160,3 +160,18 @@ fn ca_key_flag_follows_the_last_report() {
     fixture.accept(N2, start_with(N2, FIRST_RUN, HostCapabilities::default().with_ca_key(true)));
     assert!(fixture.state.nodes[&N2].authority);
 }
+
+#[test]
+fn address_of_a_node_that_is_down_can_be_reused_from_level_8() {
+    let n4 = NodeId(4);
+    let reinstalled = Command::Join { secret_hash: bytes(n4), name: name(n4), address: address(N2), key: bytes(n4) };
+    let mut fixture = upgraded(ClusterStateFixture::three_nodes());
+    fixture.accept(N1, token(n4, u64::MAX));
+    fixture.refuse_with(N1, reinstalled.clone(), "which is not down");
+
+    fixture.accept(N1, Command::Observed { what: crate::outage_event_dedup::NodeOrQuorumChange::Down(N2) });
+    fixture.state.level = 7;
+    fixture.refuse_with(N1, reinstalled.clone(), "give this node another");
+    fixture.state.level = 8;
+    assert_eq!(fixture.accept(N1, reinstalled), ApplyOutcome::Joined(n4));
+}

@@ -226,6 +226,7 @@ impl Cluster for DaemonApiService {
             )
             .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
         }
+        crate::nodes::dead_host_problems::check_name_of_dead_node(&state, &request.node)?;
         let mut holders: Vec<&Node> = state.nodes.values().filter(|node| node.authority).collect();
         // The joining host tries them in this order.
         holders.sort_by_key(|node| state.availability.down.contains(&node.id));

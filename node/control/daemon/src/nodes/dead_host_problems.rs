@@ -1,11 +1,12 @@
 //! Reports a down host and everything that depends on it as one problem with one remedy.
 
 use pollux_agent::host_ms;
-use pollux_api::{NodeView, Problem, ProblemCode};
+use pollux_api::{ApiError, ErrorCode, NodeView, Problem, ProblemCode};
 use pollux_state::{
     ClusterState,
     chaos::InjectedFault,
     id::NodeId,
+    node::Node,
     placement::VmScheduler,
     vm::{DesiredVmState, Vm, VmOwnershipPhase},
 };
@@ -15,6 +16,10 @@ use crate::{api_helpers::DownNodes, name_list_format::format_names, storage};
 /// The remedy for a node with an injected fault.
 pub(crate) const END_FAULT_ADVICE: &str = "none, the fault expires automatically. To end it now: `pollux chaos abort`, also \
     on that host if it is partitioned, or `systemctl restart pollux` there if it is down";
+
+/// Precedes the advice to remove a node with replicas, which would give them up.
+const REINSTALL_ADVICE: &str =
+    "If the host was reinstalled and its pools survived, first follow \"Reinstalling a host\" in docs/trouble.md. ";
 
 /// Describes a down node, mentioning any injected fault.
 pub(crate) fn down_state(state: &ClusterState, node: NodeId) -> String {
@@ -56,14 +61,25 @@ pub(crate) fn removal_advice(state: &ClusterState, node: NodeId, name: &str) -> 
     let only = storage::only_on(state, node).filter(|volume| volume.snapshot.is_none());
     let only = format_names("volume", only.map(|volume| volume.name.as_str()));
     let remove = format!("pollux node remove {name} --lost --operator YOU");
+    let reinstall = if state.volumes_on(node).next().is_some() { REINSTALL_ADVICE } else { "" };
     if storage::only_on(state, node).next().is_none() {
-        return format!("If the host is permanently lost, power it off, then: `{remove}`");
+        return format!("{reinstall}If the host is permanently lost, power it off, then: `{remove}`");
     }
     let what = if only.is_empty() { "snapshots".to_owned() } else { only };
     format!(
-        "If the host and its disks are permanently lost, power it off, then: `{remove} --give-up-data`; only {name} \
-         has all of {what}"
+        "{reinstall}If the host and its disks are permanently lost, power it off, then: `{remove} --give-up-data`; \
+         only {name} has all of {what}"
     )
+}
+
+/// Refuses a token for the name of a node that is down. The plain refusal would suggest removing that node first.
+pub(crate) fn check_name_of_dead_node(state: &ClusterState, name: &str) -> Result<(), ApiError> {
+    let is_dead_namesake = |node: &&Node| node.name == name && state.availability.down.contains(&node.id);
+    let Some(node) = state.nodes.values().find(is_dead_namesake) else { return Ok(()) };
+    let todo = format!("join the host under a new name, such as {name}b. {}", removal_advice(state, node.id, name));
+    Err(ApiError::new(ErrorCode::AlreadyExists, format!("the name {name} is taken by a node that is down"))
+        .node(name)
+        .todo(todo))
 }
 
 /// The effects on VMs that depend on the node.

@@ -72,6 +72,12 @@ pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<()
         if verb.give_up_data {
             text.push_str(&data_loss_warning(&node.name, &client.volumes().await?));
         }
+        if lost.is_some() && client.volumes().await?.iter().any(is_there) {
+            text.push_str(
+                "\nThe replicas in its pools are given up. If its disks survived, first follow \"Reinstalling a host\" in \
+                 docs/trouble.md.",
+            );
+        }
         confirm(&text, "node", &node.name, once)?;
     }
     let request = RemoveNode { incarnation: node.incarnation, lost };
