@@ -59,6 +59,7 @@ mod uefi;
 mod unaligned_disk;
 mod unbootable_disk;
 mod upgrade;
+mod upgrade_over_ssh;
 mod vlans;
 mod vm_cgroup;
 mod vm_create;

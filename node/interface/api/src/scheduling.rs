@@ -47,6 +47,9 @@ pub struct DrainPlan {
     pub steps: Vec<VmDrainPlanView>,
     /// Limitations of the cluster while the node is away.
     pub notes: Vec<String>,
+    /// Running VMs on other nodes that cannot run while this one is away, because only it has one of their disks.
+    #[serde(default)]
+    pub interrupted: Vec<String>,
     /// Remedy, if the node is down and cannot let its VMs go; otherwise empty.
     #[serde(default)]
     pub todo: String,

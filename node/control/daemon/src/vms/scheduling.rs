@@ -195,7 +195,16 @@ impl Hosts for DaemonApiService {
         for vm in paired {
             pairs.push(self.checker(&state, &health).drain_effect_on_pair(vm, node).await);
         }
-        Ok(DrainPlan { node: node.name.clone(), fits, steps, notes: drain_warnings(&state, node, pairs), todo })
+        let mut notes = drain_warnings(&state, node, pairs);
+        let runs_elsewhere = |vm: &&Vm| vm.phase.owner().is_some() && !vm.is_on(node.id);
+        let dependent =
+            state.vms.values().filter(runs_elsewhere).filter(|vm| state.has_only_copy_of_a_disk(node.id, vm));
+        let interrupted: Vec<String> = dependent.map(|vm| vm.spec.name.clone()).collect();
+        if !interrupted.is_empty() {
+            let vms = format_names("VM", interrupted.iter().map(String::as_str));
+            notes.push(format!("{vms} cannot run while {name} is away, for lack of a disk"));
+        }
+        Ok(DrainPlan { node: node.name.clone(), fits, steps, notes, interrupted, todo })
     }
 
     async fn drain_node(&self, name: &str, request: DrainNode) -> Result<NodeView, ApiError> {

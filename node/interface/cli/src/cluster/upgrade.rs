@@ -2,13 +2,14 @@
 
 mod hosts;
 mod journal;
+mod preflight;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ClusterView, DrainNode, ErrorCode, FailoverDrillRequest, NodeHealthView, NodeView, OperationResult,
-    Problem, ProblemCode, VmView,
+    ApiError, ClusterView, DrainNode, DrainPlan, ErrorCode, FailoverDrillRequest, NodeHealthView, NodeView,
+    OperationResult, Problem, ProblemCode, VmView,
 };
 use pollux_http::client::ApiClient;
 use pollux_lab::LabName;
@@ -28,7 +29,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux cluster upgrade --run 'apt-get -y full-upgrade' --via n1,n2,n3 --reboot
 
 On one host after the other, it waits until the cluster is healthy, drains the host if asked, runs the command as root by ssh, and restarts
-the daemon or the host. Without a drain, guests are paused for about a second. It stops at the first problem; run it again to continue.";
+the daemon or the host. Without a drain, guests are paused for about a second. It stops at the first problem; run it again within a day to
+continue.";
 
 /// The reason of the drains that this command starts, by which it recognizes them later.
 const DRAIN_REASON: &str = "pollux cluster upgrade";
@@ -57,6 +59,12 @@ pub(crate) struct UpgradeArgs {
     /// Continue despite problems with this code, such as memory_overcommitted; repeatable.
     #[arg(long, value_name = "CODE", value_parser = problem_code)]
     accept: Vec<ProblemCode>,
+    /// VMs that may be down during a reboot of the only host that has one of their disks, separated by commas.
+    #[arg(long, value_name = "VM", value_delimiter = ',', requires = "reboot")]
+    interrupt: Vec<String>,
+    /// Upgrade all hosts, even those that an unfinished run has done.
+    #[arg(long)]
+    start_over: bool,
     /// The longest wait for a drain, a restart or a healthy cluster.
     #[arg(long, default_value = "30m", value_name = "TIME", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -76,18 +84,22 @@ pub(crate) async fn run(context: &CliContext, verb: UpgradeArgs) -> Result<(), C
     let client = lab_client.as_ref().unwrap_or(&context.client);
     let cluster = client.cluster().await?;
     let mut left = hosts.identify(&cluster.id).await?;
-    let mut journal = UpgradeJournal::open(&cluster.id, &verb.run)?;
+
+    let mut journal = UpgradeJournal::open(&cluster.id, &verb.run, verb.reboot)?;
+    if verb.start_over {
+        journal.start_over();
+    }
     left.retain(|node, _| !journal.done().contains(node));
     if !journal.done().is_empty() {
-        note(&format!(
-            "continuing an earlier run, which has upgraded {}",
-            Vec::from_iter(journal.done().clone()).join(", ")
-        ));
+        let done = Vec::from_iter(journal.done().clone()).join(", ");
+        note(&format!("continuing an earlier run, which has upgraded {done}; --start-over includes them"));
     }
-    let upgrade = RollingUpgrade { client, verb: &verb, hosts: &hosts };
-    if !cluster.nodes.iter().any(|node| left.contains_key(&node.name) && is_drained_for_upgrade(node)) {
-        upgrade.wait_healthy(FIRST_CHECK_TIMEOUT).await?;
-    }
+
+    let own_node = verb.reboot.then(|| cluster.answered_by.clone());
+    let upgrade = RollingUpgrade { client, verb: &verb, hosts: &hosts, own_node };
+    let nodes: Vec<&NodeView> = cluster.nodes.iter().filter(|node| left.contains_key(&node.name)).collect();
+    upgrade.prepare(&nodes).await?;
+
     let mut order = Vec::new();
     while let Some(node) = upgrade.next(&left.keys().cloned().collect()).await? {
         let Some(host) = left.remove(&node.name) else { break };
@@ -99,21 +111,32 @@ pub(crate) async fn run(context: &CliContext, verb: UpgradeArgs) -> Result<(), C
                 );
                 error.context(format_args!("the upgrade stopped at {}", node.name)).todo(todo)
             };
-            upgrade.upgrade(&node, &host, &left.keys().cloned().collect()).await.map_err(resume)?;
+            upgrade.evacuate(&node, &left.keys().cloned().collect()).await.map_err(resume)?;
+            note(&format!("{}: running the command", node.name));
+            hosts.run(&host, &verb.run).await.map_err(resume)?;
+            upgrade.restart(&node.name, &host, &journal).await.map_err(resume)?;
             journal.record(&node.name)?;
             upgrade.wait_healthy(verb.timeout).await.map_err(resume)?;
         }
         order.push(node.name);
     }
+
     let mut nodes = client.nodes().await?;
     nodes.retain(|node| order.contains(&node.name));
     nodes.sort_by_key(|node| order.iter().position(|name| *name == node.name));
     if !verb.dry_run {
-        journal.finish()?;
+        journal.remove()?;
     }
     let heading =
         if verb.dry_run { "these hosts would be upgraded, in this order" } else { "these hosts are upgraded" };
     show(context.format, &nodes, |nodes| format!("{heading}:\n{}", node_table(nodes)))
+}
+
+/// Prints what the cluster will lack while a host is away.
+fn print_notes(plan: &DrainPlan) {
+    for text in &plan.notes {
+        note(&format!("{}: note: {text}", plan.node));
+    }
 }
 
 fn is_drained_for_upgrade(node: &NodeView) -> bool {
@@ -129,33 +152,72 @@ struct RollingUpgrade<'a> {
     client: &'a ApiClient,
     verb: &'a UpgradeArgs,
     hosts: &'a UpgradeHosts,
+    /// The node whose reboot may end this command.
+    own_node: Option<String>,
 }
 
 impl RollingUpgrade<'_> {
-    /// The next host: an interrupted one first, this command's own last, and secondaries before their primaries.
+    fn is_own(&self, node: &str) -> bool {
+        self.own_node.as_deref() == Some(node)
+    }
+
+    /// True if this command drains the host. One that an operator has drained stays drained.
+    fn drains(&self, node: &NodeView) -> bool {
+        (self.verb.drain || self.verb.reboot) && !node.witness && (node.drain.is_none() || is_drained_for_upgrade(node))
+    }
+
+    /// Checks the cluster and all these hosts, so that a foreseeable problem does not stop the upgrade halfway.
+    async fn prepare(&self, nodes: &[&NodeView]) -> Result<(), CliError> {
+        let mut is_interrupted = false;
+        for node in nodes.iter().filter(|node| is_drained_for_upgrade(node)) {
+            if self.is_own(&node.name) && nodes.len() > 1 && !self.verb.dry_run {
+                // It comes last, and has to take the VMs of the others until then.
+                note(&format!("{}: still drained from the last upgrade; undraining it", node.name));
+                self.client.undrain_node(&node.name).await?;
+            } else {
+                is_interrupted = true;
+            }
+        }
+        if !is_interrupted {
+            self.wait_healthy(FIRST_CHECK_TIMEOUT).await?;
+        }
+
+        if !self.verb.drain && !self.verb.reboot {
+            return Ok(());
+        }
+        // While one host is drained, the plans of the others lack it as a target.
+        for node in nodes.iter().filter(|node| !is_interrupted || is_drained_for_upgrade(node)) {
+            let plan = self.client.drain_plan(&node.name).await?;
+            if self.drains(node) {
+                preflight::check_drainable(&plan)?;
+            }
+            if self.verb.reboot {
+                preflight::check_rebootable(&plan, &self.verb.interrupt)?;
+            }
+            if self.verb.dry_run {
+                print_notes(&plan);
+            }
+        }
+        Ok(())
+    }
+
+    /// The next host: this command's own last, an interrupted one first, and secondaries before their primaries.
     async fn next(&self, left: &BTreeSet<String>) -> Result<Option<NodeView>, CliError> {
         let (cluster, vms) = (self.client.cluster().await?, self.client.vms().await?);
         let nodes = cluster.nodes.into_iter().filter(|node| left.contains(&node.name));
         Ok(nodes.min_by_key(|node| {
             let primaries = vms.iter().filter(|vm| outruns_secondary(vm, &node.name, left)).count();
-            (
-                !is_drained_for_upgrade(node),
-                self.verb.reboot && node.name == cluster.answered_by,
-                primaries,
-                node.leader,
-            )
+            (self.is_own(&node.name), !is_drained_for_upgrade(node), primaries, node.leader)
         }))
     }
 
-    /// Upgrades one host. `left` are those that come later.
-    async fn upgrade(&self, node: &NodeView, host: &str, left: &BTreeSet<String>) -> Result<(), CliError> {
-        let (client, name) = (self.client, &node.name);
-        // A host that an operator has drained stays drained.
-        let drains = (self.verb.drain || self.verb.reboot)
-            && !node.witness
-            && (node.drain.is_none() || is_drained_for_upgrade(node));
-        if drains {
+    /// Moves away the VMs that must not be on a host during its upgrade. `left` are the hosts that come later.
+    async fn evacuate(&self, node: &NodeView, left: &BTreeSet<String>) -> Result<(), CliError> {
+        let client = self.client;
+        let name = &node.name;
+        if self.drains(node) {
             note(&format!("{name}: draining"));
+            print_notes(&client.drain_plan(name).await?);
             let request = DrainNode {
                 reason: DRAIN_REASON.into(),
                 within_s: Some(self.verb.timeout.as_secs().max(1)),
@@ -177,11 +239,31 @@ impl RollingUpgrade<'_> {
             })
             .await?;
         }
-        note(&format!("{name}: running the command"));
-        self.hosts.run(host, &self.verb.run).await?;
+        Ok(())
+    }
+
+    /// Restarts the daemon or reboots the host, and waits until it is back.
+    async fn restart(&self, name: &str, host: &str, journal: &UpgradeJournal) -> Result<(), CliError> {
+        let client = self.client;
         let before = self.wait("a quorum", self.verb.timeout, async || client.node(name).await.ok()).await?.incarnation;
+        if self.verb.reboot {
+            // A replica may have failed since the first check.
+            preflight::check_rebootable(&client.drain_plan(name).await?, &self.verb.interrupt)?;
+        }
+
         note(&format!("{name}: {}", if self.verb.reboot { "rebooting" } else { "restarting the daemon" }));
-        self.hosts.restart(host, self.verb.reboot).await?;
+        if self.is_own(name) {
+            // There may be no later chance, and a journal that stays would make the next upgrade skip its hosts.
+            journal.remove()?;
+            note(&format!(
+                "{name} is the last host. If its reboot ends this command, run `pollux node undrain {name}` afterwards"
+            ));
+        }
+        if let Err(error) = self.hosts.restart(host, self.verb.reboot).await {
+            journal.save()?;
+            return Err(error);
+        }
+
         let is_back = |node: &NodeView| node.incarnation > before && node.health == NodeHealthView::Alive;
         let back = self
             .wait("the daemon to start", self.verb.timeout, async || client.node(name).await.ok().filter(is_back))
