@@ -55,6 +55,7 @@ mod storage_migration;
 mod timeouts;
 mod total_outage;
 mod tpm;
+mod troubleshooting;
 mod uefi;
 mod unaligned_disk;
 mod unbootable_disk;

@@ -162,6 +162,17 @@ impl TestCluster {
 
     /// Starts the daemon of a node, which may have run before.
     pub(crate) fn start(&mut self, name: &str) {
+        self.launch(name);
+        let daemon = self.nodes.last().and_then(|node| node.daemon.as_ref()).unwrap();
+        let client = self.client(name);
+        wait_for("the daemon to answer", || {
+            assert!(!daemon.is_finished(), "{name} does not start");
+            self.runtime.block_on(client.metrics()).map_err(|error| error.to_string())
+        });
+    }
+
+    /// The same, without waiting for it to answer.
+    pub(crate) fn launch(&mut self, name: &str) {
         self.hooks(name).set_apply_delay(usual_apply_delay(name[1..].parse().unwrap())).unwrap();
         let port = daemon::HttpsSettings { web_ui: pollux_web::WEB_UI, listen: https_address(name), certificate: None };
         let config = DaemonRunConfig {
@@ -178,11 +189,6 @@ impl TestCluster {
             let ended = runtime.block_on(until_killed.run_until_cancelled(running));
             runtime.shutdown_timeout(TIMEOUT);
             ended.unwrap_or(Ok(())).inspect_err(|error| tracing::error!(%error, "the daemon has failed"))
-        });
-        let client = self.client(name);
-        wait_for("the daemon to answer", || {
-            assert!(!daemon.is_finished(), "{name} does not start");
-            self.runtime.block_on(client.metrics()).map_err(|error| error.to_string())
         });
         self.nodes.retain(|node| node.name != name);
         self.nodes.push(TestNode { name: name.to_owned(), shutdown, killed, daemon: Some(daemon) });
@@ -205,6 +211,14 @@ impl TestCluster {
         let node = self.nodes.iter_mut().find(|node| node.name == name).unwrap();
         node.shutdown.requested.cancel();
         node.daemon.take().unwrap().join().unwrap().unwrap();
+    }
+
+    /// Waits until a daemon exits by itself, and returns its error.
+    pub(crate) fn wait_failure(&mut self, name: &str) -> DaemonRunError {
+        let node = self.nodes.iter_mut().find(|node| node.name == name).unwrap();
+        let daemon = node.daemon.take().unwrap();
+        wait_until("the daemon to exit", || daemon.is_finished(), |finished| *finished);
+        daemon.join().unwrap().unwrap_err()
     }
 
     /// Simulates a power loss. The node cannot be restarted, because this process keeps its port; use

@@ -23,6 +23,7 @@ mod event_following;
 mod fake_hypervisor;
 mod fault_injection;
 mod harness;
+mod host_procedures;
 mod images;
 mod join_tokens;
 mod json_compat;
