@@ -14,6 +14,10 @@ pub struct FillableTestPool {
     image: PathBuf,
     /// Its directory as seen from here.
     directory: PathBuf,
+    /// The same as the daemon sees it.
+    mount_point: PathBuf,
+    /// The process ID of that daemon.
+    daemon: i32,
 }
 
 /// Its name.
@@ -61,7 +65,7 @@ impl TestCluster {
         // The loop device goes with the mount, and that with the namespace.
         run_program("nsenter", &[&namespace, "mount", "-o", "loop", &from, &to]);
         let _: serde_json::Value = self.pollux(node, &["pool", "add", SMALL_POOL, &to]).json();
-        FillableTestPool { image, directory: self.small_pool_dir(node) }
+        FillableTestPool { image, directory: self.small_pool_dir(node), mount_point: at.clone(), daemon }
     }
 }
 
@@ -88,6 +92,33 @@ impl FillableTestPool {
     #[track_caller]
     pub fn free_space(&self) {
         disk_ballast_file::free_space(&self.directory);
+    }
+
+    /// Shuts its file system down, as after an I/O error. Unflushed writes are lost.
+    ///
+    /// # Panics
+    /// If that fails.
+    #[track_caller]
+    pub fn shut_down(&self) {
+        run_program("xfs_io", &["-x", "-c", "shutdown", &self.directory.to_string_lossy()]);
+    }
+
+    /// Unmounts it once the daemon has closed all its files, and mounts it again.
+    ///
+    /// # Panics
+    /// On timeout, or if it cannot be mounted.
+    #[track_caller]
+    pub fn mount_again(&self) {
+        let namespace = format!("--mount=/proc/{}/ns/mnt", self.daemon);
+        let at = self.mount_point.to_string_lossy();
+        wait_for("the daemon to release the pool", SETTLE, || {
+            let output = Command::new("nsenter")
+                .args([&namespace, "umount", &*at])
+                .output()
+                .map_err(|error| error.to_string())?;
+            if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        });
+        run_program("nsenter", &[&namespace, "mount", "-o", "loop", &self.image.to_string_lossy(), &at]);
     }
 
     /// Waits for the loop device to disappear. Call it after the lab is down.

@@ -9,6 +9,7 @@
 //!   log/           the Raft store
 //!   away.json      the end of an injected kill; exists only until then
 //!   making/        journals of VMs that are being created
+//!   pool-failures/ the number of times that each pool's file system has failed
 //!   standby/       markers of standbys that have never run
 //!   succession/    identity, authority and log for another cluster, until they replace those above
 //!   former/        the replaced ones, by cluster
@@ -238,6 +239,12 @@ impl StateDir {
     #[must_use]
     pub fn pools(&self) -> PathBuf {
         self.0.join("pools")
+    }
+
+    /// The directory with the failure counts of pools.
+    #[must_use]
+    pub fn pool_failures(&self) -> PathBuf {
+        self.join("pool-failures")
     }
 
     /// The HTTPS key and certificate.

@@ -13,6 +13,7 @@ mod backup_s3;
 mod backups;
 mod bad_input;
 mod balance;
+mod broken_pools;
 mod cli;
 mod cloud_image;
 mod cluster_shutdown;

@@ -2,7 +2,7 @@
 //!
 //! The daemon starts [`NodeStorage`] once its incarnation is committed and a linearizable read has shown that the state
 //! is current. From then on it is level-triggered: it reconciles this node's pools with the applied state
-//! ([`reconcile`]). It admits sessions from the writer named in that state ([`session_admission`]), and connects running
+//! ([`reconcile`]), and watches their storage ([`pool_monitor`]). It admits sessions from the writer named in that state ([`session_admission`]), and connects running
 //! volumes to their replicas and the log ([`volume_connector`]). It stops with the daemon, after the VMs.
 //!
 //! ```text
@@ -21,10 +21,14 @@ mod claim_directory;
 mod clones;
 mod compare_locks;
 mod device_owner_node;
+mod failure_counts;
 mod idle_volume_hold;
 mod incarnations;
 mod local_pools;
+mod pool_health;
+mod pool_monitor;
 mod pool_name_locks;
+mod pool_tasks;
 mod reconcile;
 mod recycle_bin;
 mod restore;
@@ -66,6 +70,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     compare_locks::ReplicaCompareLocks,
+    failure_counts::PoolFailureCounts,
     local_pools::LocalPools,
     scrub::ScrubTracker,
     usage::ReflinkSharedSpace,
@@ -127,8 +132,8 @@ struct NodeStorageInner {
     compare_locks: ReplicaCompareLocks,
     /// The results of comparisons, and the slow comparison in the background.
     scrubs: ScrubTracker,
-    /// Asks for all replicas to be checked, because a pool has lost some.
-    recheck: tokio::sync::Notify,
+    /// Asks for all replicas to be checked, because a pool has lost some, or has failed.
+    recheck: watch::Sender<()>,
     watchers: VolumeWatchers,
     tasks: TaskTracker,
     cancel: CancellationToken,
@@ -148,6 +153,8 @@ pub struct StorageDeps {
     pub boot_id: String,
     /// The directory in which the block devices of pools are mounted.
     pub mounts: PathBuf,
+    /// The directory in which the failures of pools are counted.
+    pub failure_counts: PathBuf,
     /// The bandwidth for copying, shared with all other bulk work.
     pub bulk: Arc<BandwidthBudget>,
     /// The data for volumes that are being restored.
@@ -177,11 +184,23 @@ impl NodeStorage {
     /// Starts reconciling this node's pools. The applied state must be current.
     #[must_use]
     pub fn start(deps: StorageDeps) -> Self {
-        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, backups, scrub, direct_io, wall } =
-            deps;
+        let StorageDeps {
+            me,
+            cluster,
+            consensus,
+            endpoint,
+            boot_id,
+            mounts,
+            failure_counts,
+            bulk,
+            backups,
+            scrub,
+            direct_io,
+            wall,
+        } = deps;
         let inner = NodeStorageInner {
             me,
-            pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts)),
+            pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts, PoolFailureCounts::new(failure_counts))),
             cluster,
             consensus,
             endpoint,
@@ -197,13 +216,13 @@ impl NodeStorage {
             pins: Mutex::default(),
             compare_locks: ReplicaCompareLocks::default(),
             scrubs: ScrubTracker::new(scrub, wall),
-            recheck: tokio::sync::Notify::new(),
+            recheck: watch::Sender::new(()),
             watchers: VolumeWatchers::default(),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         };
         let volumes = Self(Arc::new(inner));
-        volumes.spawn(volumes.clone().reconcile());
+        volumes.spawn(volumes.clone().run_pool_tasks());
         volumes.spawn(volumes.clone().follow_state());
         volumes.spawn(volumes.clone().purge_for_space());
         volumes.spawn(release_idle_buffers());
@@ -278,6 +297,10 @@ impl NodeStorage {
 
     fn state(&self) -> Arc<ClusterState> {
         self.0.consensus.watch().borrow().state.clone()
+    }
+
+    fn is_local_pool(&self, state: &ClusterState, pool: PoolId) -> bool {
+        state.pools.get(&pool).is_some_and(|pool| pool.node == self.0.me.node)
     }
 
     fn watch_volume(&self, volume: VolumeId) -> VolumeWatch {

@@ -24,12 +24,14 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     block_device_pools::{PoolDeviceError, PoolDevices},
     device_owner_node::PoolDeviceOwnerNode,
+    failure_counts::PoolFailureCounts,
     incarnations::{PoolIncarnation, PoolIncarnations},
+    pool_health::PoolHealth,
     pool_name_locks::PoolNameLockGuard,
 };
 
-/// Delay before another attempt to open a pool after a failure, in milliseconds.
-const RETRY_MS: u64 = 2_000;
+/// Delay before another attempt to open a pool after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The marker file in the pool's directory.
 pub(super) const MARKER: &str = ".pollux-pool";
@@ -162,6 +164,7 @@ pub(super) struct LocalPools {
     open: PoolOpener,
     all: Mutex<HashMap<PoolId, PoolNameAndOpenState>>,
     incarnations: PoolIncarnations,
+    failure_counts: PoolFailureCounts,
     /// Rises whenever an attempt to open a pool ends.
     opened: watch::Sender<u64>,
 }
@@ -172,21 +175,38 @@ struct PoolNameAndOpenState {
 }
 
 enum PoolOpenState {
-    Ready { pool: Pool, incarnation: PoolIncarnation },
-    Opening { since: SystemTime },
-    Failed { error: Arc<PoolOpenError>, at: Instant },
+    Ready {
+        pool: Pool,
+        incarnation: PoolIncarnation,
+        health: Arc<PoolHealth>,
+    },
+    Opening {
+        since: SystemTime,
+    },
+    /// Its file system has failed, and files in it are still open.
+    Closing {
+        error: Arc<PoolOpenError>,
+        is_device: bool,
+    },
+    Failed {
+        error: Arc<PoolOpenError>,
+        retry_at: Instant,
+    },
 }
 
 impl LocalPools {
     /// The pools of `node`. Block devices are mounted in directories of `mounts`.
-    pub(super) fn new(cluster: String, node: NodeId, mounts: PathBuf) -> Self {
-        Self::with_opener(cluster, node, mounts, Box::new(open))
-    }
-
-    fn with_opener(cluster: String, node: NodeId, mounts: PathBuf, open: PoolOpener) -> Self {
-        let (devices, opened) =
-            (PoolDevices::new(mounts, PoolDeviceOwnerNode::new(&cluster, node)), watch::Sender::new(0));
-        Self { cluster, node, devices, open, all: Mutex::default(), incarnations: PoolIncarnations::default(), opened }
+    pub(super) fn new(cluster: String, node: NodeId, mounts: PathBuf, failure_counts: PoolFailureCounts) -> Self {
+        Self {
+            devices: PoolDevices::new(mounts, PoolDeviceOwnerNode::new(&cluster, node)),
+            cluster,
+            node,
+            open: Box::new(open),
+            all: Mutex::default(),
+            incarnations: PoolIncarnations::default(),
+            failure_counts,
+            opened: watch::Sender::new(0),
+        }
     }
 
     /// Changes whenever an attempt to open a pool ends.
@@ -261,7 +281,8 @@ impl LocalPools {
             Some(PoolOpenState::Opening { since }) => {
                 return Err(Arc::new(PoolOpenError::Opening { path, since: *since }));
             }
-            Some(PoolOpenState::Failed { error, at }) if at.elapsed() < Duration::from_millis(RETRY_MS) => {
+            Some(PoolOpenState::Closing { error, .. }) => return Err(Arc::clone(error)),
+            Some(PoolOpenState::Failed { error, retry_at }) if Instant::now() < *retry_at => {
                 return Err(Arc::clone(error));
             }
             Some(PoolOpenState::Failed { .. }) | None => {}
@@ -274,6 +295,7 @@ impl LocalPools {
             let opened = {
                 let guard = this.devices.lock(&wanted.name);
                 let opened = (this.open)(&this.devices, &guard, &wanted, &at);
+                let opened = opened.map(|pool| pool.with_failure_count(this.failure_counts.get(id)));
                 // Once the name is free, the directory may become the next pool.
                 opened.map(|pool| (this.incarnations.current(pool.path()), pool))
             };
@@ -283,7 +305,7 @@ impl LocalPools {
             Ok(_) => (PoolOpenState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
             Err(source) => {
                 let error = Arc::new(PoolOpenError::Io { path, source });
-                (PoolOpenState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
+                (PoolOpenState::Failed { error: Arc::clone(&error), retry_at: Instant::now() + RETRY_DELAY }, error)
             }
         };
         all.insert(pool.id, PoolNameAndOpenState { name: pool.name.clone(), state });
@@ -294,16 +316,60 @@ impl LocalPools {
     pub(super) fn open_pools(&self, among: impl Fn(PoolId) -> bool) -> Vec<Pool> {
         let open = |known: &PoolNameAndOpenState| match &known.state {
             PoolOpenState::Ready { pool, .. } => Some(pool.clone()),
-            PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
+            PoolOpenState::Opening { .. } | PoolOpenState::Closing { .. } | PoolOpenState::Failed { .. } => None,
         };
         self.all.lock().iter().filter(|(id, _)| among(**id)).filter_map(|(_, known)| open(known)).collect()
+    }
+
+    /// A pool with its health, if it is open. Does not try to open it.
+    pub(super) fn if_open(&self, id: PoolId) -> Option<(Pool, Arc<PoolHealth>)> {
+        let all = self.all.lock();
+        let PoolOpenState::Ready { pool, health, .. } = &all.get(&id)?.state else { return None };
+        Some((pool.clone(), Arc::clone(health)))
+    }
+
+    /// Refuses a pool to everybody until [`Self::finish_closing`], because its file system has failed. Returns its
+    /// handle: dropping that may block.
+    pub(super) fn begin_closing(&self, id: PoolId, failure: PoolDirectoryError) -> Option<Pool> {
+        let mut all = self.all.lock();
+        let known = all.get_mut(&id)?;
+        let PoolOpenState::Ready { pool, .. } = &known.state else { return None };
+        let pool = pool.clone();
+        let is_device = pool.path().starts_with(self.devices.base());
+        known.state = PoolOpenState::Closing { error: Arc::new(failure.into()), is_device };
+        Some(pool)
+    }
+
+    /// Counts the failure of a pool whose files are closed, and allows it to be opened again. A device is unmounted, and
+    /// left alone for `remount_delay`. Blocks on storage.
+    pub(super) fn finish_closing(&self, id: PoolId, remount_delay: Duration) {
+        let (name, error, is_device) = {
+            let all = self.all.lock();
+            let Some(PoolNameAndOpenState { name, state: PoolOpenState::Closing { error, is_device } }) = all.get(&id)
+            else {
+                return;
+            };
+            (name.clone(), Arc::clone(error), *is_device)
+        };
+
+        self.failure_counts.increment(id);
+        let mut delay = RETRY_DELAY;
+        if is_device {
+            self.devices.unmount(&self.devices.lock(&name));
+            delay = remount_delay;
+        }
+
+        let mut all = self.all.lock();
+        if let Some(known) = all.get_mut(&id) {
+            known.state = PoolOpenState::Failed { error, retry_at: Instant::now() + delay };
+        }
     }
 
     /// Records the result of an attempt to open a pool that began at `began`.
     fn finish_open(&self, id: PoolId, began: SystemTime, opened: Result<(PoolIncarnation, Pool), PoolOpenError>) {
         let state = match opened {
-            Ok((incarnation, pool)) => PoolOpenState::Ready { pool, incarnation },
-            Err(error) => PoolOpenState::Failed { error: Arc::new(error), at: Instant::now() },
+            Ok((incarnation, pool)) => PoolOpenState::Ready { pool, incarnation, health: Arc::new(PoolHealth::new()) },
+            Err(error) => PoolOpenState::Failed { error: Arc::new(error), retry_at: Instant::now() + RETRY_DELAY },
         };
         let awaited = {
             let mut all = self.all.lock();
@@ -340,7 +406,7 @@ impl LocalPools {
         let forgotten: Vec<(PoolId, PoolNameAndOpenState)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
         let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
             PoolOpenState::Ready { incarnation, .. } => Some(incarnation.clone()),
-            PoolOpenState::Opening { .. } | PoolOpenState::Failed { .. } => None,
+            PoolOpenState::Opening { .. } | PoolOpenState::Closing { .. } | PoolOpenState::Failed { .. } => None,
         });
         let ended: Vec<PoolIncarnation> = ended.collect();
         (!forgotten.is_empty()).then_some(ended)
@@ -434,6 +500,11 @@ mod tests {
         pollux_state::volume::Pool { id: PoolId(id), node: NodeId(1), name: name.into(), path, since: 0 }
     }
 
+    fn local_pools(cluster: &str, node: NodeId, mounts: PathBuf) -> LocalPools {
+        let failure_counts = PoolFailureCounts::new(mounts.with_file_name("failures"));
+        LocalPools::new(cluster.into(), node, mounts, failure_counts)
+    }
+
     fn marked(path: PathBuf, name: &str) -> PathBuf {
         fs::create_dir(&path).expect("it can be made");
         init_pool("c1", NodeId(1), name, &path).expect("it can be marked");
@@ -450,7 +521,7 @@ mod tests {
             }
             open(devices, guard, wanted, path)
         };
-        (Arc::new(LocalPools::with_opener("c1".into(), NodeId(1), mounts, Box::new(opens))), release)
+        (Arc::new(LocalPools { open: Box::new(opens), ..local_pools("c1", NodeId(1), mounts) }), release)
     }
 
     #[tokio::test]
@@ -505,7 +576,7 @@ mod tests {
         let dir = temp_dir();
         let path = dir.path().join("fast");
         fs::create_dir(&path).expect("it can be made");
-        let daemon = || Arc::new(LocalPools::new("c1".into(), NodeId(1), dir.path().join("none")));
+        let daemon = || Arc::new(local_pools("c1", NodeId(1), dir.path().join("none")));
         let pools = daemon();
         let add = || {
             let marked = pools.prepare("fast", &path, |path| init_pool("c1", NodeId(1), "fast", path).map(drop));
@@ -534,7 +605,7 @@ mod tests {
     #[tokio::test]
     async fn swapped_device_names_are_resolved() {
         let dir = temp_dir();
-        let pools = || Arc::new(LocalPools::new("swapped".into(), NodeId(1), dir.path().join("pools")));
+        let pools = || Arc::new(local_pools("swapped", NodeId(1), dir.path().join("pools")));
         let (first, second) = (LoopDevice::new(), LoopDevice::new());
         let before = pools();
         for (name, device) in [("fast", &first), ("slow", &second)] {
@@ -558,7 +629,7 @@ mod tests {
     #[tokio::test]
     async fn unmounted_and_foreign_pools_are_rejected() {
         let dir = temp_dir();
-        let pools = |node| Arc::new(LocalPools::new("c1".into(), node, dir.path().join("none")));
+        let pools = |node| Arc::new(local_pools("c1", node, dir.path().join("none")));
         let pool = |name: &str| pool(1, name, dir.path());
         let refused = pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("nobody marked it");
         assert!(matches!(*refused, PoolOpenError::Unmarked { .. }), "{refused}");

@@ -1,10 +1,10 @@
-//! Reconciles the replicas in this node's pools with the committed cluster state.
+//! Reconciles the replicas in each of this node's pools with the committed cluster state.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use pollux_disk::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
+use pollux_disk::{Pool, PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
     changes::Baseline,
@@ -15,7 +15,9 @@ use pollux_state::{
 use pollux_volume::LocalReplicaOpenParams;
 use tokio::time::{Instant, sleep_until};
 
-use super::{NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, replica_name};
+use super::{
+    NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, pool_health::PoolHealthError, replica_name,
+};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 10_000;
@@ -36,6 +38,10 @@ pub(super) enum PoolOperationError {
     Failed(String),
     #[error("{0} has not responded for {1} ms")]
     Timeout(String, u64),
+    #[error("it has just been closed")]
+    Closed,
+    #[error(transparent)]
+    Health(#[from] PoolHealthError),
     #[error(transparent)]
     Open(#[from] Arc<PoolOpenError>),
     #[error(transparent)]
@@ -68,46 +74,53 @@ struct DesiredReplica {
 }
 
 impl NodeStorage {
-    /// Reconciles the replicas that entries change. All are checked at the start, when the pools change, and until a
-    /// failed step succeeds.
-    pub(super) async fn reconcile(self) {
-        let (mut applied, mut opened) = (self.0.consensus.watch(), self.0.pools.watch());
-        let (reported, mut baseline, mut pools) = (ReportedFailures::default(), Baseline::default(), BTreeSet::new());
-        let (mut check_all, mut retry_at, mut recycle_bin) = (true, None::<Instant>, RecycleBin::default());
+    /// Reconciles the replicas in a pool, for as long as that is this node's. It checks those that entries change, and all
+    /// of them at the start, on request, and until a failed step succeeds.
+    pub(super) async fn reconcile_pool(&self, pool: PoolId) {
+        let mut applied = self.0.consensus.watch();
+        let mut opened = self.0.pools.watch();
+        let mut recheck = self.0.recheck.subscribe();
+        let reported = ReportedFailures::default();
+        let pools = BTreeSet::from([pool]);
+        let mut baseline = Baseline::default();
+        let mut recycle_bin = RecycleBin::default();
         let mut cached_images = pollux_state::image::Images::default().cached;
+        let mut check_all = true;
+        let mut retry_at = None::<Instant>;
         // Cloning may take minutes, so each clone has a task of its own.
-        let (mut cloning, mut clones) = (BTreeSet::new(), tokio::task::JoinSet::new());
+        let mut cloning = BTreeSet::new();
+        let mut clones = tokio::task::JoinSet::new();
         loop {
             opened.mark_unchanged();
             let state = applied.borrow_and_update().state.clone();
-            if state.hosts_changed_since(&baseline) {
-                let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node).map(|pool| pool.id);
-                check_all |= std::mem::replace(&mut pools, ours.collect()) != pools;
+            if !self.is_local_pool(&state, pool) {
+                return self.leave_pool(&state, pool).await;
             }
-            let (changed, mut has_removed) = local_changes(&state, &baseline, &pools);
+
+            let (changed, mut has_removed) = local_changes(&state, &baseline, pool);
             has_removed |= state.recycle_bin.has_lost_replicas_since(&recycle_bin, &pools);
             recycle_bin = state.recycle_bin.clone();
             let mut uncached = state.images.cached.changed_since(&cached_images).filter_map(|(_, [before, _])| before);
-            has_removed |= uncached.any(|cached| pools.contains(&cached.pool));
+            has_removed |= uncached.any(|cached| cached.pool == pool);
             drop(uncached);
             cached_images = state.images.cached.clone();
             baseline = state.baseline();
             check_all |= retry_at.is_some() && (has_removed || !changed.is_empty());
-            let volumes = if check_all { state.volumes_on(self.0.me.node).collect() } else { changed };
-            let desired = volumes.into_iter().flat_map(|volume| self.desired_replicas(&state, volume));
+
+            let volumes = if check_all { state.volumes_in(pool).collect() } else { changed };
+            let desired = volumes.into_iter().filter_map(|volume| self.desired_replica(&state, volume, pool));
             // New replicas first: somebody waits for them.
             let (new, old): (Vec<_>, Vec<_>) = desired.partition(|it| !it.created);
             let (cloned, empty): (Vec<_>, Vec<_>) =
                 new.into_iter().partition(|it| it.clone_of.is_some() && it.location.is_some());
             for it in cloned.iter().filter(|it| cloning.insert(it.replica)) {
-                clones.spawn(self.clone().reconcile_clone(it.replica));
+                clones.spawn(self.clone().reconcile_clone(pool, it.replica));
             }
             let mut converged = self.reconcile_all(empty, &reported).await & self.reconcile_all(old, &reported).await;
             if check_all || has_removed {
-                converged &= self.remove_unwanted(&state).await;
+                converged &= self.remove_unwanted(&state, pool).await;
             }
             if std::mem::take(&mut check_all) {
-                self.close_stale_pools(&state).await;
                 cloning.retain(|id| state.volume_of_replica(*id).is_some_and(|it| !it.replicas[id].made));
                 retry_at = None;
             }
@@ -121,7 +134,7 @@ impl NodeStorage {
                 _ = opened.changed(), if retry_at.is_some() => check_all = true,
                 // Its volume may have been deleted meanwhile.
                 Some(_) = clones.join_next() => check_all = true,
-                () = self.0.recheck.notified() => check_all = true,
+                _ = recheck.changed() => check_all = true,
             }
         }
     }
@@ -133,11 +146,11 @@ impl NodeStorage {
     }
 
     /// Tries to make a clone until it exists, or is not wanted any more.
-    async fn reconcile_clone(self, replica: ReplicaId) {
+    async fn reconcile_clone(self, pool: PoolId, replica: ReplicaId) {
         let reported = ReportedFailures::default();
         let desired = |state: &ClusterState| {
-            let of_volume = self.desired_replicas(state, state.volume_of_replica(replica)?);
-            of_volume.into_iter().find(|it| it.replica == replica && !it.created)
+            let desired = self.desired_replica(state, state.volume_of_replica(replica)?, pool)?;
+            (desired.replica == replica && !desired.created).then_some(desired)
         };
         while let Some(it) = desired(&self.state()) {
             if self.reconcile_replica(&it, &reported).await {
@@ -147,24 +160,25 @@ impl NodeStorage {
         }
     }
 
-    /// The replicas of a volume on this node.
-    fn desired_replicas(&self, state: &ClusterState, volume: &Volume) -> Vec<DesiredReplica> {
-        let mut desired = Vec::new();
-        for (id, replica) in &volume.replicas {
-            let pool = state.pools.get(&replica.pool).filter(|pool| pool.node == self.0.me.node);
-            let Some(pool) = pool else { continue };
-            let name = replica_name(volume.id, *id);
-            let location = match self.0.pools.try_get(pool) {
-                Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.0.engine, rewind: None })),
-                Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
-                Err(error) => Some(Err(error)),
-            };
-            let (size, created, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
-            let clone_of = replica.copies.filter(|_| !created);
-            let (volume, replica) = (volume.id, *id);
-            desired.push(DesiredReplica { volume, replica, size, clone_of, created, failed, location });
-        }
-        desired
+    /// The replica of a volume in a pool of this node. A volume has at most one in each pool.
+    fn desired_replica(&self, state: &ClusterState, volume: &Volume, pool: PoolId) -> Option<DesiredReplica> {
+        let (id, replica) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool)?;
+        let pool = state.pools.get(&pool).filter(|pool| pool.node == self.0.me.node)?;
+        let name = replica_name(volume.id, *id);
+        let location = match self.0.pools.try_get(pool) {
+            Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.0.engine, rewind: None })),
+            Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
+            Err(error) => Some(Err(error)),
+        };
+        Some(DesiredReplica {
+            volume: volume.id,
+            replica: *id,
+            size: volume.stored_bytes(),
+            clone_of: replica.copies.filter(|_| !replica.made),
+            created: replica.made,
+            failed: replica.failed.is_some(),
+            location,
+        })
     }
 
     /// Makes a replica match the log. `false`: that is not possible now, but may be later.
@@ -216,60 +230,61 @@ impl NodeStorage {
         })
     }
 
-    /// Closes pools that were removed, or that went to another node while this one was away.
-    async fn close_stale_pools(&self, state: &ClusterState) {
-        for volume in state.volumes.values() {
-            let is_elsewhere = |id: &&ReplicaId| state.node_of_replica(volume, **id) != Some(self.0.me.node);
-            for replica in volume.replicas.keys().filter(is_elsewhere) {
-                self.0.registry.end_session(*replica, "its pool now belongs to another node").await;
+    /// Finishes with a pool that was removed, or has gone to another node.
+    async fn leave_pool(&self, state: &ClusterState, id: PoolId) {
+        if state.pools.contains_key(&id) {
+            let replicas = state.volumes_in(id).flat_map(|volume| &volume.replicas);
+            let replicas: Vec<ReplicaId> =
+                replicas.filter(|(_, replica)| replica.pool == id).map(|(id, _)| *id).collect();
+            for replica in replicas {
+                self.0.registry.end_session(replica, "its pool now belongs to another node").await;
             }
+        } else if let Some((pool, _)) = self.0.pools.if_open(id) {
+            // It may have held deleted volumes.
+            self.remove_unwanted_from(state, pool).await;
         }
-        let ours = |pool| state.pools.get(&pool).is_some_and(|pool| pool.node == self.0.me.node);
-        self.0.pools.retain(ours, |pool| !state.pools.contains_key(&pool));
+    }
+
+    /// True if a pool of this node has no superfluous replicas left.
+    async fn remove_unwanted(&self, state: &ClusterState, id: PoolId) -> bool {
+        match state.pools.get(&id).map(|pool| self.0.pools.try_get(pool)) {
+            Some(Ok(pool)) => self.remove_unwanted_from(state, pool).await,
+            // It is still opening, or its fault was reported for its replicas.
+            Some(Err(_)) | None => false,
+        }
     }
 
     /// Removes replicas that were in the log and no longer are. A name that the log has never contained is left alone:
     /// an outdated state may only stop things, and although this node's state is current, a user's file may have any
     /// name.
-    async fn remove_unwanted(&self, state: &Arc<ClusterState>) -> bool {
+    async fn remove_unwanted_from(&self, state: &ClusterState, pool: Pool) -> bool {
+        let swept = pool.clone();
+        let found = match blocking(move || Ok(swept.sweep().and_then(|_| swept.list())?)).await {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::error!(pool = %pool.path().display(), %error, "a pool cannot be read");
+                return false;
+            }
+        };
+
         let mut converged = true;
-        let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
-        // A pool that was just removed may have held deleted volumes.
-        let removed = self.0.pools.open_pools(|pool| !state.pools.contains_key(&pool));
-        let pools: Vec<_> = ours.map(|pool| self.0.pools.try_get(pool)).chain(removed.into_iter().map(Ok)).collect();
-        for pool in pools {
-            // The pool may still be opening, or its fault was reported for its replicas. Superfluous replicas are
-            // looked for later.
-            let Ok(pool) = pool else {
-                converged = false;
+        for name in found.into_iter().map(|found| found.name) {
+            let Some(replica) = parse_replica_name(&name) else { continue };
+            let is_wanted = state.volume_of_replica(replica).is_some()
+                || state.recycle_bin.has_replica(replica)
+                || state.images.cached.contains_key(&replica);
+            if is_wanted || !state.has_issued(replica) {
                 continue;
-            };
-            let swept = pool.clone();
-            let listed = blocking(move || Ok(swept.sweep().and_then(|_| swept.list())?)).await;
-            let found = match listed {
-                Ok(found) => found,
+            }
+
+            self.0.registry.end_session(replica, "the replica was removed").await;
+            let pool = pool.clone();
+            let deleted = name.clone();
+            match blocking(move || Ok(pool.delete(&deleted)?)).await {
+                Ok(()) => tracing::info!(name, "a replica was removed"),
                 Err(error) => {
-                    tracing::error!(pool = %pool.path().display(), %error, "a pool cannot be read");
+                    tracing::error!(name, %error, "cannot delete a removed replica");
                     converged = false;
-                    continue;
-                }
-            };
-            for name in found.into_iter().map(|found| found.name) {
-                let Some(replica) = parse_replica_name(&name) else { continue };
-                let is_wanted = state.volume_of_replica(replica).is_some()
-                    || state.recycle_bin.has_replica(replica)
-                    || state.images.cached.contains_key(&replica);
-                if is_wanted || !state.has_issued(replica) {
-                    continue;
-                }
-                self.0.registry.end_session(replica, "the replica was removed").await;
-                let (pool, of) = (pool.clone(), name.clone());
-                match blocking(move || Ok(pool.delete(&of)?)).await {
-                    Ok(()) => tracing::info!(name, "a replica was removed"),
-                    Err(error) => {
-                        tracing::error!(name, %error, "cannot delete a removed replica");
-                        converged = false;
-                    }
                 }
             }
         }
@@ -277,19 +292,21 @@ impl NodeStorage {
     }
 }
 
-/// The volumes whose replicas in `pools` need attention after the changes since `earlier`, and whether any was removed.
-fn local_changes<'a>(state: &'a ClusterState, earlier: &Baseline, pools: &BTreeSet<PoolId>) -> (Vec<&'a Volume>, bool) {
-    let local = |volume: Option<&Volume>| -> Vec<_> {
-        let replicas =
-            volume.into_iter().flat_map(|volume| volume.replicas.iter().map(|it| (it, volume.stored_bytes())));
-        let replicas = replicas.filter(|((_, replica), _)| pools.contains(&replica.pool));
-        replicas.map(|((id, replica), size)| (*id, size, replica.made, replica.failed.is_some())).collect()
+/// The volumes whose replicas in `pool` need attention after the changes since `earlier`, and whether any was removed.
+fn local_changes<'a>(state: &'a ClusterState, earlier: &Baseline, pool: PoolId) -> (Vec<&'a Volume>, bool) {
+    let local = |volume: Option<&Volume>| {
+        let volume = volume?;
+        let (id, replica) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool)?;
+        Some((*id, volume.stored_bytes(), replica.made, replica.failed.is_some()))
     };
-    let (mut changed, mut has_removed) = (Vec::new(), false);
+    let mut changed = Vec::new();
+    let mut has_removed = false;
     for (id, versions) in state.volumes_changed_since(earlier) {
         let [then, now] = versions.map(local);
-        has_removed |= then.iter().any(|(old, ..)| now.iter().all(|(id, ..)| id != old));
-        changed.extend(state.volumes.get(&id).filter(|_| then != now));
+        has_removed |= then.is_some_and(|(old, ..)| now.is_none_or(|(new, ..)| new != old));
+        if then != now {
+            changed.extend(state.volumes.get(&id));
+        }
     }
     (changed, has_removed)
 }

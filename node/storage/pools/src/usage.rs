@@ -10,7 +10,6 @@ use pollux_disk::{Pool, ReplicaFileInfo};
 use pollux_state::id::{PoolId, ReplicaId};
 use pollux_wire::rpc_error_codes::RemoteError;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use super::{
     NodeStorage,
@@ -18,9 +17,6 @@ use super::{
     reconcile::PoolOperationError,
 };
 
-/// Limits the number of pools that are examined at the same time: each occupies a thread for as long as its storage
-/// hangs.
-static QUERY_PERMITS: Semaphore = Semaphore::const_new(4);
 /// Maximum time to examine a pool, in milliseconds: less than the caller waits.
 const QUERY_MS_MAX: u64 = 800;
 /// Maximum time to wait for a pool that is being opened, in milliseconds.
@@ -116,15 +112,18 @@ impl NodeStorage {
             .collect();
         let (name, deleted) = (pool.name.clone(), state.recycle_bin.clone());
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
-        let permit = QUERY_PERMITS.acquire().await?;
+        let (_, health) = self.0.pools.if_open(id).ok_or(PoolOperationError::Closed)?;
+        health.verdict()?;
+        let permit = health.query_permit().await?;
         let query = tokio::task::spawn_blocking(move || {
             let _permit = permit;
+            pool.check_file_system(MARKER)?;
             let usage = pool.usage()?;
-            let found = pool.list().inspect_err(|_| this.0.recheck.notify_one())?;
+            let found = pool.list().inspect_err(|_| this.0.recheck.send_replace(()))?;
             let present: BTreeSet<ReplicaId> =
                 found.iter().filter_map(|it| super::parse_replica_name(&it.name)).collect();
             if !expected.iter().all(|id| present.contains(id)) {
-                this.0.recheck.notify_one();
+                this.0.recheck.send_replace(());
             }
             if matches!(pool.path().join(MARKER).try_exists(), Ok(false)) {
                 return Err(Arc::new(PoolOpenError::Unmarked { path: pool.path().to_owned(), name }).into());

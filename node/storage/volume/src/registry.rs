@@ -181,7 +181,16 @@ impl ReplicaRegistry {
         let slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         let client = LocalReplica::new(slot);
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.inner.boot.clone(), written })
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.boot_id_in(&location.pool), written })
+    }
+
+    /// The boot ID for the replicas in `pool`. A file system that fails loses its unflushed writes just as in a reboot,
+    /// so the ID changes with each failure (safety rule 12).
+    fn boot_id_in(&self, pool: &Pool) -> String {
+        match pool.failure_count() {
+            0 => self.inner.boot.clone(),
+            failures => format!("{}+{failures}", self.inner.boot),
+        }
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at

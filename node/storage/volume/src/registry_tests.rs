@@ -437,3 +437,19 @@ async fn the_next_daemon_finishes_a_rewind_only_if_the_log_has_committed_it() {
         assert!(!fixture.directory.path().join("v/undo").exists(), "it would undo later writes");
     }
 }
+
+#[tokio::test]
+async fn failure_of_a_pool_counts_as_a_reboot() {
+    let fixture = ReplicaRegistryFixture::new(None);
+    let boot_id_after = async |failures: u64| {
+        let pool = Pool::open(fixture.directory.path()).unwrap().with_failure_count(failures);
+        let location = LocalReplicaOpenParams { pool, ..fixture.location.clone() };
+        fixture.registry.open(&claim(1, 1), &location).await.unwrap().boot_id
+    };
+
+    // A daemon of an earlier release reports the plain ID, and its upgrade must not reboot any guest.
+    assert_eq!(boot_id_after(0).await, fixture.registry.inner.boot);
+    assert_ne!(boot_id_after(1).await, boot_id_after(0).await);
+    assert_ne!(boot_id_after(2).await, boot_id_after(1).await);
+    assert_eq!(boot_id_after(1).await, boot_id_after(1).await, "opening a pool again loses nothing");
+}

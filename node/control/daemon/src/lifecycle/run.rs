@@ -329,6 +329,7 @@ impl RunningDaemon {
             endpoint: daemon.endpoint.for_purpose(pollux_link::LinkPurpose::Storage),
             boot_id,
             mounts: self.dir.pools(),
+            failure_counts: self.dir.pool_failures(),
             bulk,
             backups: Arc::new(DaemonRestoreSource(Arc::downgrade(daemon))),
             scrub: self.config.scrub,

@@ -25,16 +25,27 @@ pub(crate) fn space_by_pool(reports: &[PoolUsage]) -> SpaceByPool {
     reports.iter().filter_map(|usage| Some((usage.pool, usage.space.clone().ok()?))).collect()
 }
 
-/// Pools that cannot be used and have no replicas, so that no volume's problem names them.
+/// Pools that cannot be used, unless a volume's problem names them already.
 pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) -> Vec<Problem> {
-    let is_empty = |pool| state.volumes_in(pool).next().is_none();
-    let failed = reports.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().err()?)));
-    let problems = failed.filter(|(pool, _)| is_empty(*pool)).map(|(pool, why)| {
-        let place = state.pool_location(pool);
-        let todo = format!("repair its disk, or remove it: `pollux pool remove {place}`");
-        Problem::new(ProblemCode::PoolFailed, format!("pool {place} cannot be used: {why}"), todo).pools([place])
-    });
-    problems.collect()
+    let mut problems = Vec::new();
+    for PoolUsage { pool, space } in reports {
+        let Err(why) = space else { continue };
+        let mut replicas = state.volumes_in(*pool).flat_map(|volume| volume.replicas.values());
+        if replicas.any(|replica| replica.pool == *pool && replica.failed.is_some()) {
+            continue;
+        }
+
+        let place = state.pool_location(*pool);
+        let todo = if state.volumes_in(*pool).next().is_none() {
+            format!("repair its disk, or remove it: `pollux pool remove {place}`")
+        } else {
+            "check that host's disks and its kernel log; the pool is used again as soon as it works".to_owned()
+        };
+        problems.push(
+            Problem::new(ProblemCode::PoolFailed, format!("pool {place} cannot be used: {why}"), todo).pools([place]),
+        );
+    }
+    problems
 }
 
 /// Problems of all pools that hold replicas and have a tenth of their space left, or less.

@@ -153,6 +153,9 @@ fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
             "check that node's kernel log; `mkfs.xfs` and `blkid` come with the packages xfsprogs and util-linux",
         ),
         PoolOpenError::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
+        PoolOpenError::Pool(
+            PoolDirectoryError::ReadOnly { .. } | PoolDirectoryError::FileSystemFailed { .. } | PoolDirectoryError::WriteFailed { .. },
+        ) => ApiError::new(ErrorCode::StorageFailed, message).todo("check that host's kernel log, and mount the file system again, writable"),
         PoolOpenError::Pool(PoolDirectoryError::Io { .. }) | PoolOpenError::Io { .. } => ApiError::internal(message),
     }
 }

@@ -27,6 +27,28 @@ pub enum PoolDirectoryError {
         /// The path.
         path: PathBuf,
     },
+    /// The file system is mounted read-only, or has made itself so after an error.
+    #[error("the file system of '{}' is read-only", .path.display())]
+    ReadOnly {
+        /// The path.
+        path: PathBuf,
+    },
+    /// The file system has shut down after an error, or has lost its device or server.
+    #[error("the file system of '{}' has failed ({errno})", .path.display())]
+    FileSystemFailed {
+        /// The path.
+        path: PathBuf,
+        /// The error with which it refuses requests.
+        errno: Errno,
+    },
+    /// The file system works, but its disk does not take data.
+    #[error("a test write to '{}' has failed ({errno})", .path.display())]
+    WriteFailed {
+        /// The path.
+        path: PathBuf,
+        /// The error from the kernel.
+        errno: Errno,
+    },
     /// Any other error.
     #[error("{what} in the pool '{}' failed", .path.display())]
     Io {

@@ -14,6 +14,7 @@ mod errors;
 mod file_extents;
 mod location;
 mod pool;
+mod pool_checks;
 mod reflink;
 mod shared_extents;
 mod sidecar;

@@ -26,6 +26,7 @@ use rustix::{
     },
     io::Errno,
 };
+use tokio::sync::Semaphore;
 
 use super::{
     PointInTimeClone, Replica,
@@ -48,6 +49,10 @@ const CREATING_PREFIX: &str = ".new.";
 /// and while it is being removed.
 const DELETING_PREFIX: &str = ".gone.";
 
+/// Replicas of one pool that are opened at the same time. On a disk that hangs each attempt keeps its thread, even after
+/// the caller has given up, and retries would use up the threads that all pools share.
+const OPENS_MAX: usize = 16;
+
 /// A pool's directory. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Pool {
@@ -56,6 +61,8 @@ pub struct Pool {
     file_max: u64,
     reflinks: bool,
     faults: Arc<PoolFaultInjector>,
+    open_permits: Arc<Semaphore>,
+    failure_count: u64,
 }
 
 /// Space of a pool.
@@ -131,8 +138,15 @@ impl Pool {
     pub fn open(path: &Path) -> Result<Self, PoolDirectoryError> {
         let directory = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
             .map_err(|source| PoolDirectoryError::NoDirectory { path: path.to_owned(), source })?;
-        let (directory, faults) = (Arc::new(directory), Arc::default());
-        let mut pool = Self { path: path.into(), directory, file_max: VOLUME_BYTES_MAX, reflinks: false, faults };
+        let mut pool = Self {
+            path: path.into(),
+            directory: Arc::new(directory),
+            file_max: VOLUME_BYTES_MAX,
+            reflinks: false,
+            faults: Arc::default(),
+            open_permits: Arc::new(Semaphore::new(OPENS_MAX)),
+            failure_count: 0,
+        };
         if let Some(probe) = pool.probe()? {
             pool.check_holes(&probe)?;
             pool.file_max = file_max(&probe);
@@ -145,6 +159,19 @@ impl Pool {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Sets [`Self::failure_count`].
+    #[must_use]
+    pub fn with_failure_count(self, failure_count: u64) -> Self {
+        Self { failure_count, ..self }
+    }
+
+    /// The number of times that its file system has failed before. Like a reboot, each failure loses the writes that were
+    /// not on stable storage.
+    #[must_use]
+    pub fn failure_count(&self) -> u64 {
+        self.failure_count
     }
 
     /// The fault injector for its open replicas.
@@ -349,7 +376,10 @@ impl Pool {
     pub async fn open_replica(&self, name: &str, size: u64, kind: IoEngineKind) -> Result<Replica, ReplicaOpenError> {
         let location = ReplicaLocation { pool: self.clone(), name: name.into() };
         let opening = location.clone();
+        // The semaphore is never closed.
+        let permit = Arc::clone(&self.open_permits).acquire_owned().await;
         let opened = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
             let (file, found) = opening.open_file()?;
             if found != size {
                 let (pool, name) = opening.names();
@@ -433,12 +463,16 @@ impl Pool {
     }
 
     /// An anonymous file for probing the file system; `None` if there is no space for one.
-    fn probe(&self) -> Result<Option<OwnedFd>, PoolDirectoryError> {
+    pub(super) fn probe(&self) -> Result<Option<OwnedFd>, PoolDirectoryError> {
         match openat(&*self.directory, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR) {
             Ok(probe) => Ok(Some(probe)),
             // A full pool is valid all the same; without support for holes there could be no replicas in it.
             Err(Errno::NOSPC | Errno::DQUOT) => Ok(None),
             Err(Errno::OPNOTSUPP | Errno::ISDIR) => Err(PoolDirectoryError::NoHoles { path: self.path.to_path_buf() }),
+            Err(Errno::ROFS) => Err(PoolDirectoryError::ReadOnly { path: self.path.to_path_buf() }),
+            Err(errno @ (Errno::IO | Errno::UCLEAN | Errno::STALE | Errno::NOTCONN | Errno::NODEV)) => {
+                Err(PoolDirectoryError::FileSystemFailed { path: self.path.to_path_buf(), errno })
+            }
             Err(errno) => Err(self.io_error("creating a file")(errno)),
         }
     }

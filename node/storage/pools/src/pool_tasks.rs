@@ -1,0 +1,52 @@
+//! Runs one task for each pool of this node, so that a pool that hangs holds up no other.
+//!
+//! A pool's task reconciles its replicas ([`super::reconcile`]) and monitors its storage ([`super::pool_monitor`]). It
+//! ends when the pool has been removed or has gone to another node; then the pool is closed.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use pollux_state::{changes::Baseline, id::PoolId};
+
+use super::NodeStorage;
+
+impl NodeStorage {
+    /// Returns when the daemon stops.
+    pub(super) async fn run_pool_tasks(self) {
+        let mut applied = self.0.consensus.watch();
+        let mut baseline = Baseline::default();
+        let mut running = BTreeSet::new();
+        let mut tasks = FuturesUnordered::new();
+        loop {
+            let state = applied.borrow_and_update().state.clone();
+            if state.hosts_changed_since(&baseline) {
+                for pool in state.pools.values().filter(|pool| pool.node == self.0.me.node) {
+                    if running.insert(pool.id) {
+                        tasks.push(self.run_pool_task(pool.id));
+                    }
+                }
+                // A query may have opened a pool of a later state than this one.
+                let latest = self.state();
+                let is_in_use = |pool| running.contains(&pool) || self.is_local_pool(&latest, pool);
+                self.0.pools.retain(is_in_use, |pool| !latest.pools.contains_key(&pool));
+            }
+            baseline = state.baseline();
+
+            tokio::select! {
+                changed = applied.changed() => if changed.is_err() { return },
+                Some(pool) = tasks.next() => {
+                    running.remove(&pool);
+                    baseline = Baseline::default();
+                }
+            }
+        }
+    }
+
+    async fn run_pool_task(&self, pool: PoolId) -> PoolId {
+        tokio::select! {
+            () = self.reconcile_pool(pool) => {}
+            () = self.monitor_pool(pool) => {}
+        }
+        pool
+    }
+}
