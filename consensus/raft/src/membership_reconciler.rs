@@ -236,6 +236,7 @@ mod tests {
             witness: false,
             rack: None,
             lost_uplinks: Default::default(),
+            uplinked_bridges: Default::default(),
             links: Default::default(),
         };
         let nodes = ids.iter().map(|id| (NodeId(*id), node(id))).collect();

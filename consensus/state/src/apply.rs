@@ -489,7 +489,7 @@ impl LogEntryApplier<'_> {
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
             Command::SetRack { node, rack } => self.set_rack(*node, rack.as_deref()),
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
-            Command::ReportUplinks { lost } => self.report_uplinks(lost),
+            Command::ReportUplinks { lost, present } => self.report_uplinks(lost, present),
             Command::CaKeyStored {} => self.record_ca_key(),
             Command::AnnounceExit { incarnation } => self.announce_exit(*incarnation),
             Command::EndQuorum { incarnation } => self.end_quorum(*incarnation),

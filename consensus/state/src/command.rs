@@ -259,6 +259,9 @@ pub enum Command {
     ReportUplinks {
         /// All such bridges.
         lost: BTreeSet<String>,
+        /// See [`crate::node::Node::uplinked_bridges`].
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        present: BTreeSet<String>,
     },
     /// `by` has stored a copy of the cluster's CA key.
     CaKeyStored {},

@@ -118,6 +118,10 @@ pub const BACKUP_INVENTORY_SINCE: u32 = 8;
 pub const SHUTDOWN_SINCE: u32 = 8;
 /// The level from which a node may join at the address of one that is down.
 pub const ADDRESS_REUSE_SINCE: u32 = 8;
+/// The level from which hosts report which of their bridges have an uplink.
+pub const UPLINK_INVENTORY_SINCE: u32 = 8;
+/// The level from which self-healing and rollbacks leave replicas in the pools that a user has chosen.
+pub const STABLE_REPLICAS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -138,6 +142,7 @@ impl Command {
             }
             Self::RecycleBin(_)
             | Self::Volume(VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. }) => BACKUPS_SINCE,
+            Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
             Self::Notify(_)
             | Self::ChangeSettings { .. }
             | Self::SetRack { .. }

@@ -51,6 +51,10 @@ pub struct Node {
     /// Its bridges whose uplink is down, or came back too recently to be trusted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_uplinks: BTreeSet<String>,
+    /// The bridges in use by VMs that have an uplink here, with or without carrier. They tell a host that boots without
+    /// its NIC that its bridge of the same name is not host-only.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub uplinked_bridges: BTreeSet<String>,
     /// Its additional network links, by number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<u8, NodeLink>,

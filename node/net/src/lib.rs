@@ -55,5 +55,7 @@ pub use nic_port_task::{
 pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use qemu_tap_wire::{NicPortQemuEndpoint, QemuTapWireSetupError};
 pub use tap::{Tap, TapCreateError, tap_name};
-pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans, connected_bridges};
+pub use uplink_check::{
+    BridgeUplink, UplinkProblem, UplinkStatus, VlanProblem, all_bridge_uplinks, check_uplink, check_vlans,
+};
 pub use vlans::VlanConfig;

@@ -69,6 +69,10 @@ pub(crate) struct NetInterfaceInfo {
     pub(crate) carrier: bool,
     /// The bridge (or whatever else) it is a port of.
     pub(crate) master: Option<u32>,
+    /// The index of the other end, if it is a veth.
+    pub(crate) peer: Option<u32>,
+    /// The ID of the namespace of that end, if it is not this one.
+    pub(crate) peer_namespace: Option<u32>,
     /// Outgoing frames that the kernel dropped.
     pub(crate) tx_dropped: u64,
     /// Its settings, if it is a bridge.
@@ -115,6 +119,25 @@ pub(crate) fn link(name: &str) -> io::Result<Option<NetInterfaceInfo>> {
     match request(RTM_GETLINK, NLM_F_ACK, &encode(&message)) {
         Ok(reply) => Ok(reply.bodies().filter_map(parse_link).find(|link| link.name == name)),
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error()) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The other end of a veth, in whichever namespace it is. `None`: it is being deleted.
+///
+/// Fails with [`io::ErrorKind::PermissionDenied`] if this process has no rights in that namespace.
+pub(crate) fn veth_peer(veth: &NetInterfaceInfo) -> io::Result<Option<NetInterfaceInfo>> {
+    let Some(index) = veth.peer else { return Ok(None) };
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    let mut body = encode(&message);
+    if let Some(namespace) = veth.peer_namespace {
+        body.extend(attribute(libc::IFLA_TARGET_NETNSID, &namespace.to_ne_bytes()));
+    }
+    match request(RTM_GETLINK, NLM_F_ACK, &body) {
+        Ok(reply) => Ok(reply.bodies().find_map(parse_link)),
+        // The interface is gone, or its namespace.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -326,6 +349,8 @@ fn parse_link(body: &[u8]) -> Option<NetInterfaceInfo> {
         up: header.flags.contains(LinkFlags::Up),
         carrier: !matches!(field(libc::IFLA_CARRIER), Some([0, ..])),
         master: number(libc::IFLA_MASTER),
+        peer: number(libc::IFLA_LINK),
+        peer_namespace: number(libc::IFLA_LINK_NETNSID),
         tx_dropped: field(libc::IFLA_STATS64).and_then(|it| Stats64::parse(it).ok()).map_or(0, |it| it.tx_dropped),
         bridge: bridge_data(libc::IFLA_INFO_KIND, libc::IFLA_INFO_DATA).map(parse_bridge),
         blocked: decode(port).any(|it| matches!(it, InfoBridgePort::State(it) if it != BridgePortState::Forwarding)),

@@ -93,33 +93,73 @@ fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInt
     let links = netlink::links()?;
     let itself = links.iter().find(|link| link.name == bridge && link.is_bridge());
     let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
-    Ok(Some((settings, uplinks(&links, index).cloned().collect())))
+    let mut ports = uplinks(&links, index)?;
+    if ports.is_empty() {
+        // A VPN's TAP cannot be told from that of another hypervisor's guest, except by libvirt's names.
+        let may_be_vpn = |port: &&NetInterfaceInfo| {
+            port.kind.as_deref() == Some("tun") && !tap::is_guest_tap(port) && !port.name.starts_with("vnet")
+        };
+        ports = ports_of(&links, index).filter(may_be_vpn).collect();
+    }
+    Ok(Some((settings, ports.into_iter().cloned().collect())))
 }
 
-/// The ports of a bridge that lead out of the host. A veth or TAP may do so in a container or through a VPN, but more
-/// often leads to a container or another hypervisor's guest: it counts only if there is no other port, and never under
-/// the names that their runtimes choose.
-fn uplinks(links: &[NetInterfaceInfo], bridge: u32) -> impl Iterator<Item = &NetInterfaceInfo> {
-    const LOCAL_PREFIXES: [&str; 2] = ["veth", "vnet"];
-    let is_virtual = |link: &NetInterfaceInfo| matches!(link.kind.as_deref(), Some("veth" | "tun"));
-    let ports = links.iter().filter(move |link| link.master == Some(bridge) && !tap::is_guest_tap(link));
-    let has_other = ports.clone().any(|link| !is_virtual(link));
-    ports.filter(move |link| {
-        !is_virtual(link) || !(has_other || LOCAL_PREFIXES.iter().any(|it| link.name.starts_with(it)))
-    })
+fn ports_of(links: &[NetInterfaceInfo], master: u32) -> impl Iterator<Item = &NetInterfaceInfo> {
+    links.iter().filter(move |link| link.master == Some(master))
 }
 
-/// For each bridge that has uplinks, whether one of them is connected.
+/// The ports of a bridge that lead out of the host: NICs, bonds, VLANs and tunnels. Without any, veths that lead to
+/// another switch count, as when the host is itself a container.
+fn uplinks(links: &[NetInterfaceInfo], bridge: u32) -> io::Result<Vec<&NetInterfaceInfo>> {
+    let is_local = |port: &&NetInterfaceInfo| matches!(port.kind.as_deref(), Some("veth" | "netkit" | "tun"));
+    let (local, mut uplinks): (Vec<_>, Vec<_>) = ports_of(links, bridge).partition(is_local);
+    if uplinks.is_empty() {
+        for port in local {
+            if leads_to_switch(port)? {
+                uplinks.push(port);
+            }
+        }
+    }
+    Ok(uplinks)
+}
+
+/// True for a veth whose other end is a port of a switch. A container's end is not: it is the container's NIC.
+fn leads_to_switch(port: &NetInterfaceInfo) -> io::Result<bool> {
+    // Most container runtimes choose such names, which saves a request for each container.
+    if port.kind.as_deref() != Some("veth") || port.name.starts_with("veth") {
+        return Ok(false);
+    }
+    match netlink::veth_peer(port) {
+        Ok(peer) => Ok(peer.is_some_and(|peer| peer.master.is_some())),
+        // Root may look into every container of its own, so that end is outside.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// The uplinks of one bridge, taken together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BridgeUplink {
+    /// True if the bridge is up, and one of them has carrier.
+    pub connected: bool,
+    /// Their largest MTU, in bytes.
+    pub mtu: u32,
+}
+
+/// All bridges by name, each with its uplinks if it has any.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub fn connected_bridges() -> io::Result<BTreeMap<String, bool>> {
+pub fn all_bridge_uplinks() -> io::Result<BTreeMap<String, Option<BridgeUplink>>> {
     let links = netlink::links()?;
-    let state = |bridge: &NetInterfaceInfo| {
-        let connected = uplinks(&links, bridge.index).map(|port| bridge.up && port.up && port.carrier).max()?;
-        Some((bridge.name.clone(), connected))
-    };
-    Ok(links.iter().filter(|link| link.is_bridge()).filter_map(state).collect())
+    let mut bridges = BTreeMap::new();
+    for bridge in links.iter().filter(|link| link.is_bridge()) {
+        let ports = uplinks(&links, bridge.index)?;
+        let connected = bridge.up && ports.iter().any(|port| port.up && port.carrier);
+        let mtu = ports.iter().map(|port| port.mtu).max();
+        bridges.insert(bridge.name.clone(), mtu.map(|mtu| BridgeUplink { connected, mtu }));
+    }
+    Ok(bridges)
 }
 
 fn names(ports: &[NetInterfaceInfo]) -> String {

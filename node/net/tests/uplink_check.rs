@@ -1,10 +1,17 @@
 //! Uplink and firewall checks on typical bridge setups, in a network namespace.
 
+use std::{path::Path, process::Command};
+
 use crate::fixture::*;
 use pollux_net::{UplinkProblem, check_uplink};
 
 fn uplink_problem() -> Option<UplinkProblem> {
     check_uplink(BRIDGE, &pollux_net::VlanConfig::default()).unwrap().problem
+}
+
+/// Whether the bridge is connected; `None` if it has no uplink.
+fn connected() -> Option<bool> {
+    pollux_net::all_bridge_uplinks().unwrap()[BRIDGE].map(|uplink| uplink.connected)
 }
 
 #[test]
@@ -13,12 +20,14 @@ fn bridge_needs_a_connected_uplink() {
         let guest = NicPortWithFakeQemu::start(G1).await;
         assert_eq!(uplink_problem(), Some(UplinkProblem::NoPort { bridge: BRIDGE.into() }));
 
-        ip(&["link", "add", "uplink", "type", "veth", "peer", "name", "switch"]);
+        ip(&["link", "add", "switch", "up", "type", "bridge"]);
+        ip(&["link", "add", "port", "master", "switch", "type", "veth", "peer", "name", "uplink"]);
         ip(&["link", "set", "uplink", "master", BRIDGE, "up"]);
         assert_eq!(uplink_problem(), Some(UplinkProblem::NoLink { bridge: BRIDGE.into(), ports: "uplink".into() }));
 
-        ip(&["link", "set", "switch", "up"]);
+        ip(&["link", "set", "port", "up"]);
         wait_until("the link is there", || uplink_problem().is_none()).await;
+        assert_eq!(connected(), Some(true));
         drop(guest);
     });
 }
@@ -26,21 +35,75 @@ fn bridge_needs_a_connected_uplink() {
 #[test]
 fn port_of_a_container_is_no_uplink() {
     in_namespace(|| async {
-        let connected = || pollux_net::connected_bridges().unwrap().get(BRIDGE).copied();
-        let add_veth = |name: &str| {
+        for name in ["veth1a2b", "vb-box"] {
             ip(&["link", "add", name, "master", BRIDGE, "up", "type", "veth", "peer", "name", &format!("{name}-in")]);
             ip(&["link", "set", &format!("{name}-in"), "up"]);
-        };
-        add_veth("veth1a2b");
+        }
         assert_eq!(connected(), None);
-        add_veth("box");
-        wait_until("the only other port counts", || connected() == Some(true)).await;
+        assert_eq!(uplink_problem(), Some(UplinkProblem::NoPort { bridge: BRIDGE.into() }));
+
+        let _other_guest = BridgePeer::join();
+        assert_eq!(connected(), None, "nor is a TAP, which ends with its guest");
 
         ip(&["link", "add", "wire", "type", "veth", "peer", "name", "switch"]);
         ip(&["link", "add", "nic", "link", "wire", "master", BRIDGE, "up", "type", "macvlan"]);
         assert_eq!(connected(), Some(false));
         assert_eq!(uplink_problem(), Some(UplinkProblem::NoLink { bridge: BRIDGE.into(), ports: "nic".into() }));
     });
+}
+
+/// Not every kernel has bonds, so this runs on Debian's, in QEMU.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn bonds_are_uplinks_on_debians_kernel() {
+    // The guest runs this very test, and is the only place where the program has this name.
+    let program = std::env::current_exe().unwrap();
+    if program == Path::new("/bin/program") {
+        in_namespace(|| bond_is_connected_while_any_member_is("active-backup"));
+        in_namespace(|| bond_is_connected_while_any_member_is("balance-xor"));
+        return in_namespace(bond_without_link_monitoring_hides_the_loss);
+    }
+    let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
+    let ran = guest.arg(program).args(["bonds_are_uplinks", "--ignored", "--nocapture"]).output().unwrap();
+    let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+    assert!(ran.status.success() && output.contains("1 passed"), "{output}");
+}
+
+/// Gives the bridge a bond of two NICs. Their cables end in `port0` and `port1`.
+async fn add_bond(options: &[&str]) {
+    ip(&[&["link", "add", "bond0", "type", "bond"], options].concat());
+    for (nic, port) in [("nic0", "port0"), ("nic1", "port1")] {
+        ip(&["link", "add", nic, "type", "veth", "peer", "name", port]);
+        ip(&["link", "set", port, "up"]);
+        ip(&["link", "set", nic, "master", "bond0"]);
+    }
+    ip(&["link", "set", "bond0", "master", BRIDGE, "up"]);
+    wait_until("the bond has carrier", || connected() == Some(true)).await;
+}
+
+async fn bond_is_connected_while_any_member_is(mode: &str) {
+    add_bond(&["mode", mode, "miimon", "100"]).await;
+
+    ip(&["link", "set", "port0", "down"]);
+    let bond_sees_it =
+        || std::fs::read_to_string("/proc/thread-self/net/bonding/bond0").unwrap().contains("Status: down");
+    wait_until("the bond has noticed", bond_sees_it).await;
+    assert_eq!(connected(), Some(true));
+
+    ip(&["link", "set", "port1", "down"]);
+    wait_until("the uplink is lost", || connected() == Some(false)).await;
+    ip(&["link", "set", "port0", "up"]);
+    wait_until("the uplink is back", || connected() == Some(true)).await;
+}
+
+async fn bond_without_link_monitoring_hides_the_loss() {
+    add_bond(&["mode", "active-backup", "miimon", "0"]).await;
+    ip(&["link", "set", "port0", "down"]);
+    ip(&["link", "set", "port1", "down"]);
+
+    // Nothing happens that could be waited for. A monitored bond takes a tenth of this.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    assert_eq!(connected(), Some(true));
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn nics_stay_in_their_vlans_on_debians_kernel() {
         return in_namespace(an_uplink_must_carry_the_vlans);
     }
     let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
-    let ran = guest.arg(program).args(["on_debians_kernel", "--ignored", "--nocapture"]).output().unwrap();
+    let ran = guest.arg(program).args(["vlans_on_debians_kernel", "--ignored", "--nocapture"]).output().unwrap();
     let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
     assert!(ran.status.success() && output.contains("1 passed"), "{output}");
 }

@@ -99,6 +99,7 @@ fn host(id: NodeId) -> Node {
         witness: false,
         rack: None,
         lost_uplinks: Default::default(),
+        uplinked_bridges: Default::default(),
         links: Default::default(),
     }
 }

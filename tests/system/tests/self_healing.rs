@@ -1,7 +1,7 @@
 //! VMs regain their redundancy, and leave hosts that cannot serve them, without an operator (safety rules 29 and 30).
 
 use pollux_lab::LabPort;
-use pollux_system_tests::{SETTLE, TestCluster, Vm, exit, wait_for};
+use pollux_system_tests::{ADDRESS, SETTLE, SMALL_POOL, TestCluster, Vm, exit, wait_for, wait_until};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -88,4 +88,52 @@ fn vm_follows_its_data_when_its_pool_is_lost() {
     let _ = cluster.wait_running_elsewhere("n3", "n1");
     assert_eq!(guest.boot_id(), boot);
     guest.check_disk();
+}
+
+fn ip(cluster: &TestCluster, node: &str, words: &str) {
+    let done = cluster.host(node).exec(&Vec::from_iter(["ip"].into_iter().chain(words.split(' ')))).unwrap();
+    assert_eq!(done.code, Some(0), "{done:?}");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn host_that_boots_without_its_uplink_gets_no_protected_vm() {
+    let cluster = TestCluster::start(4);
+    let (guest, boot) = cluster.boot_vm("n1");
+    let _: Vm = cluster.run("n1", "vm protect web restart").json();
+
+    // Of equal hosts, n2 would be the first choice.
+    cluster.kill("n2");
+    ip(&cluster, "n2", "link set lan0 nomaster");
+    cluster.start_node("n2");
+    let status = || cluster.run("n3", "cluster status").out;
+    wait_until("the problem", status, |status| status.contains("n2 has lost the uplink of bridge br0"));
+
+    cluster.kill("n1");
+    guest.wait_reboot(&boot, SETTLE);
+    assert_eq!(cluster.vm("n3", "web").owner(), "n3");
+}
+
+/// Safety rule 12: the guest must not continue on a disk that has forgotten writes.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guest_reboots_if_its_last_pool_has_lost_writes() {
+    let cluster = TestCluster::start(2);
+    let pool = cluster.reflink_pool("n2");
+    cluster.create_volume_in(SMALL_POOL, "data", "64M", &["n2"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+    let boot = guest.boot_id();
+    guest.start_disk_workload(2048, 100);
+    guest.wait_disk_progress(SETTLE);
+    let flushed = guest.flush_disk();
+    guest.wait_disk_progress(SETTLE);
+
+    pool.shut_down();
+    cluster.wait_vm("n1", "a pause", |vm| vm.runtime == "paused");
+    pool.mount_again();
+
+    guest.wait_reboot(&boot, SETTLE);
+    assert!(guest.adopt_disk(2048) >= flushed);
+    drop(cluster);
+    pool.wait_detached();
 }

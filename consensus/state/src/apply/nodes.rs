@@ -202,6 +202,7 @@ impl LogEntryApplier<'_> {
             witness: false,
             rack: None,
             lost_uplinks: BTreeSet::new(),
+            uplinked_bridges: BTreeSet::new(),
             links: Default::default(),
         };
         self.state.last_node = id;

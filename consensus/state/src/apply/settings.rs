@@ -90,10 +90,11 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    pub(super) fn report_uplinks(&mut self, lost: &BTreeSet<String>) -> ApplyResult {
+    pub(super) fn report_uplinks(&mut self, lost: &BTreeSet<String>, present: &BTreeSet<String>) -> ApplyResult {
         let id = self.proposal.by;
         let node = self.host(id)?;
-        if lost.len() > BRIDGES_MAX || lost.iter().any(|name| name.len() > BRIDGE_MAX || sanitize(name) != *name) {
+        let is_invalid = |name: &String| name.len() > BRIDGE_MAX || sanitize(name) != *name;
+        if lost.len().max(present.len()) > BRIDGES_MAX || lost.iter().chain(present).any(is_invalid) {
             return Err(Refusal::invalid("bridges", "there are too many, or a name is not valid"));
         }
         let name = &node.name;
@@ -104,6 +105,7 @@ impl LogEntryApplier<'_> {
         let changes: Vec<String> = down.chain(up).collect();
         if let Some(node) = self.state.nodes.get_mut(&id) {
             node.lost_uplinks.clone_from(lost);
+            node.uplinked_bridges.clone_from(present);
         }
         changes.iter().for_each(|text| self.event(EventSubject::node(id), text));
         Ok(ApplyOutcome::Done)

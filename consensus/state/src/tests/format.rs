@@ -132,7 +132,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         }),
         Command::ChangeSettings { rebuild: Some(RebuildPolicy::After(600_000)), auto_balance: Some(true) },
         Command::SetRack { node: N2, rack: Some("a".into()) },
-        Command::ReportUplinks { lost: ["br0".into()].into() },
+        Command::ReportUplinks { lost: ["br0".into()].into(), present: [].into() },
         Command::SetLink {
             node: N2,
             number: 1,
@@ -472,14 +472,16 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, spec: request });
     let name = "n".repeat(NAME_MAX);
-    let (rack, lost_uplinks) = (Some(name.clone()), (0..BRIDGES_MAX).map(|at| format!("{at:0BRIDGE_MAX$}")).collect());
+    let rack = Some(name.clone());
+    let bridges = || (0..BRIDGES_MAX).map(|at| format!("{at:0BRIDGE_MAX$}")).collect();
     let node = Node {
         name,
         facts,
         labels: words(AFFINITY_ENTRIES_MAX),
         drain,
         rack,
-        lost_uplinks,
+        lost_uplinks: bridges(),
+        uplinked_bridges: bridges(),
         ..state.nodes[&N1].clone()
     };
     state.nodes = (0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())).collect();

@@ -265,7 +265,7 @@ impl StateMachineProptestDriver {
                 request: "{}".into(),
             },
             8 if action.one_in(5) => Command::EndJob { job: op, failure: Some(name) },
-            8 => Command::ReportUplinks { lost: ["lan0".into()].into() },
+            8 => Command::ReportUplinks { lost: ["lan0".into()].into(), present: ["lan0".into()].into() },
             9 if action.one_in(2) => Command::BeginBalance {},
             9 => Command::EndBalance { op },
             10 if action.one_in(2) => self.shutdown_command(by, action),

@@ -27,6 +27,7 @@ pub(crate) fn three_nodes() -> ClusterState {
             witness: false,
             rack: None,
             lost_uplinks: Default::default(),
+            uplinked_bridges: Default::default(),
             links: Default::default(),
         };
         let pool = Pool { id: PoolId(id), node: node.id, name: "fast".into(), path: "/srv/fast".into(), since: 0 };

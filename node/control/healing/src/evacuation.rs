@@ -166,7 +166,7 @@ mod tests {
     }
 
     fn lose_uplink(cluster: &mut TestCluster, id: u64) {
-        cluster.apply_by(node(id), Command::ReportUplinks { lost: ["br0".into()].into() });
+        cluster.apply_by(node(id), Command::ReportUplinks { lost: ["br0".into()].into(), present: [].into() });
     }
 
     #[test]

@@ -1,105 +1,236 @@
-//! Decides when the uplink of a bridge counts as lost, and when as back. Times are milliseconds of a monotonic clock.
+//! Decides when the uplink of a bridge counts as lost, and when as back (docs/adr/0067). Times are milliseconds of a
+//! monotonic clock.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     string::String,
 };
 
-/// The time without a link after which an uplink is lost. A failover must be complete by TCP's third retransmission, after
-/// 1.4 s: the fourth comes only after 3 s.
-const NO_LINK_MS: u64 = 390;
-/// The same if the port or the bridge itself is gone, as it is for a moment when the network configuration is reloaded.
-const MISSING_MS: u64 = 10_000;
-/// The time for which a lost uplink must be connected before its host gets VMs again.
+/// The time without carrier after which an uplink is lost. It is longer than the reset of a NIC, and leaves a failover
+/// time to finish before TCP's fourth retransmission, after 3 s.
+const NO_CARRIER_MS: u64 = 1_500;
+/// The same if the port or the bridge is gone, or the MTU has just changed. Then somebody is reconfiguring the network,
+/// and the NIC may have to negotiate its link again.
+const RECONFIGURING_MS: u64 = 10_000;
+/// The sum of shorter losses of carrier after which an uplink is lost, unless it is stable in between.
+const FLAPPING_MS: u64 = 5_000;
+/// The time for which an uplink must be connected to count as stable. Only then does its host get VMs again.
 const STABLE_MS: u64 = 30_000;
 
+/// The uplink of a bridge at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UplinkSample {
+    /// There is no such bridge.
+    NoBridge,
+    /// The bridge has no uplink.
+    NoPort,
+    /// It has one.
+    Port {
+        /// True if it has carrier.
+        connected: bool,
+        /// Its MTU, in bytes.
+        mtu: u32,
+    },
+}
+
+impl UplinkSample {
+    /// `None` without an uplink.
+    const fn connected(self) -> Option<bool> {
+        if let Self::Port { connected, .. } = self { Some(connected) } else { None }
+    }
+}
+
+/// One bridge.
 #[derive(Debug, Clone, Copy)]
 struct Uplink {
-    /// `None`: it no longer exists.
-    connected: Option<bool>,
+    last: UplinkSample,
+    sampled_at: u64,
+    /// The time at which it was last connected, disconnected or removed.
     since: u64,
+    /// True if this daemon has seen it with an uplink.
+    had_port: bool,
+    /// Until then a loss of carrier is put down to a change of the MTU.
+    reconfiguring_until: u64,
+    /// The time without carrier since it was last stable.
+    downtime_ms: u64,
     is_lost: bool,
 }
 
-/// The uplinks of one host. A bridge that has never had one is for guests only, and is ignored.
+impl Uplink {
+    /// `is_expected`: other hosts have an uplink on this bridge.
+    fn update(&mut self, now: u64, sample: UplinkSample, is_expected: bool) {
+        if let (UplinkSample::Port { mtu: old, .. }, UplinkSample::Port { mtu: new, .. }) = (self.last, sample)
+            && old != new
+        {
+            self.reconfiguring_until = now + RECONFIGURING_MS;
+        }
+        let is_reconfiguring = now < self.reconfiguring_until;
+        if self.last.connected() == Some(false) && !is_reconfiguring {
+            self.downtime_ms += now.saturating_sub(self.sampled_at);
+        }
+        if self.last.connected() != sample.connected() {
+            self.since = now;
+        }
+        self.had_port |= sample.connected().is_some();
+        self.last = sample;
+        self.sampled_at = now;
+
+        let elapsed = now.saturating_sub(self.since);
+        match sample {
+            UplinkSample::Port { connected: true, .. } if elapsed >= STABLE_MS => {
+                self.is_lost = false;
+                self.downtime_ms = 0;
+            }
+            UplinkSample::Port { connected: true, .. } => {}
+            UplinkSample::Port { connected: false, .. } => {
+                self.is_lost |= !is_reconfiguring && (elapsed >= NO_CARRIER_MS || self.downtime_ms >= FLAPPING_MS);
+            }
+            UplinkSample::NoPort | UplinkSample::NoBridge if self.had_port => {
+                self.is_lost |= elapsed >= RECONFIGURING_MS
+            }
+            // The host has booted without its NIC, or its network manager waits for carrier before it adds the port.
+            UplinkSample::NoPort if is_expected => self.is_lost |= elapsed >= NO_CARRIER_MS,
+            // The bridge is host-only; or this host does not have it, and so gets no VMs that need it.
+            UplinkSample::NoPort | UplinkSample::NoBridge => self.is_lost = false,
+        }
+    }
+}
+
+/// The uplinks of one host.
 #[derive(Debug, Default)]
-pub struct UplinkTracker(BTreeMap<String, Uplink>);
+pub struct UplinkTracker {
+    bridges: BTreeMap<String, Uplink>,
+}
 
 impl UplinkTracker {
-    /// Records a sample: for each bridge that has uplinks, whether one is connected. Only bridges `in_use` are tracked.
-    /// `reported` are those that the log has as lost, which matters after a restart of the daemon.
+    /// Records a sample of each bridge that VMs use. `expected` are those that have an uplink on another host. `reported`
+    /// are those that the log has as lost here, which matters after a restart of the daemon.
     pub fn update(
         &mut self,
         now: u64,
-        sample: &BTreeMap<String, bool>,
-        in_use: &BTreeSet<String>,
+        samples: &BTreeMap<String, UplinkSample>,
+        expected: &BTreeSet<String>,
         reported: &BTreeSet<String>,
     ) {
-        self.0.retain(|bridge, _| in_use.contains(bridge));
-        for bridge in in_use {
-            let connected = sample.get(bridge).copied();
-            if connected.is_some() && !self.0.contains_key(bridge) {
-                self.0.insert(bridge.clone(), Uplink { connected, since: now, is_lost: reported.contains(bridge) });
-            }
-            let Some(uplink) = self.0.get_mut(bridge) else { continue };
-            if uplink.connected != connected {
-                (uplink.connected, uplink.since) = (connected, now);
-            }
-            let elapsed = now.saturating_sub(uplink.since);
-            uplink.is_lost = match connected {
-                Some(true) => uplink.is_lost && elapsed < STABLE_MS,
-                Some(false) => uplink.is_lost || elapsed >= NO_LINK_MS,
-                None => uplink.is_lost || elapsed >= MISSING_MS,
-            };
+        self.bridges.retain(|bridge, _| samples.contains_key(bridge));
+        for (bridge, sample) in samples {
+            let uplink = self.bridges.entry(bridge.clone()).or_insert_with(|| Uplink {
+                last: *sample,
+                sampled_at: now,
+                since: now,
+                had_port: false,
+                reconfiguring_until: 0,
+                downtime_ms: 0,
+                is_lost: reported.contains(bridge),
+            });
+            uplink.update(now, *sample, expected.contains(bridge));
         }
     }
 
     /// The bridges whose uplink is down, or came back too recently to be trusted.
     #[must_use]
     pub fn lost(&self) -> BTreeSet<String> {
-        self.0.iter().filter(|(_, it)| it.is_lost).map(|(bridge, _)| bridge.clone()).collect()
+        self.bridges_with(|uplink| uplink.is_lost)
+    }
+
+    /// The bridges that have an uplink, with or without carrier.
+    #[must_use]
+    pub fn present(&self) -> BTreeSet<String> {
+        self.bridges_with(|uplink| uplink.last.connected().is_some())
     }
 
     /// True if the uplink of this bridge is lost, and still down.
     #[must_use]
     pub fn is_down(&self, bridge: &str) -> bool {
-        self.0.get(bridge).is_some_and(|it| it.is_lost && it.connected != Some(true))
+        self.bridges.get(bridge).is_some_and(|uplink| uplink.is_lost && uplink.last.connected() != Some(true))
+    }
+
+    fn bridges_with(&self, condition: impl Fn(&Uplink) -> bool) -> BTreeSet<String> {
+        self.bridges.iter().filter(|(_, uplink)| condition(uplink)).map(|(bridge, _)| bridge.clone()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec::Vec;
+    use super::{UplinkSample::*, *};
 
-    use super::*;
+    const UP: UplinkSample = Port { connected: true, mtu: 1_500 };
+    const DOWN: UplinkSample = Port { connected: false, mtu: 1_500 };
 
-    /// Whether the uplink counts as lost at the end of each period, which is given in samples of 200 ms.
-    fn lost_after(periods: &[(Option<bool>, u64)]) -> Vec<bool> {
-        let (mut tracker, mut now, in_use) = (UplinkTracker::default(), 0, ["br0".into()].into());
-        let period = |&(connected, samples): &(Option<bool>, u64)| {
-            for _ in 0..samples {
-                now += 200;
-                tracker.update(
-                    now,
-                    &connected.map(|it| ("br0".into(), it)).into_iter().collect(),
-                    &in_use,
-                    &BTreeSet::new(),
-                );
+    /// A host with the bridge `br0`.
+    #[derive(Default)]
+    struct Host {
+        tracker: UplinkTracker,
+        now: u64,
+        expected: BTreeSet<String>,
+    }
+
+    impl Host {
+        /// Samples the same for so many milliseconds, and returns true if the uplink then counts as lost.
+        fn is_lost_after(&mut self, sample: UplinkSample, ms: u64) -> bool {
+            for _ in 0..ms / 200 {
+                self.now += 200;
+                self.tracker.update(self.now, &[("br0".into(), sample)].into(), &self.expected, &BTreeSet::new());
             }
-            !tracker.lost().is_empty()
-        };
-        periods.iter().map(period).collect()
+            !self.tracker.lost().is_empty()
+        }
     }
 
     #[test]
-    fn flapping_uplink_stays_lost_until_it_is_stable() {
-        let (up, down) = (Some(true), Some(false));
-        let lost = lost_after(&[(up, 1), (down, 2), (up, 1), (down, 3), (up, 140), (down, 1), (up, 140), (up, 11)]);
-        assert_eq!(lost, [false, false, false, true, true, true, true, false]);
+    fn short_loss_of_carrier_is_tolerated() {
+        let mut host = Host::default();
+        for _ in 0..10 {
+            assert!(!host.is_lost_after(UP, 31_000));
+            assert!(!host.is_lost_after(DOWN, 1_400));
+        }
+        assert!(host.is_lost_after(DOWN, 400));
     }
 
     #[test]
-    fn missing_port_counts_only_if_there_was_one() {
-        assert_eq!(lost_after(&[(None, 100), (Some(true), 1), (None, 40), (None, 11)]), [false, false, false, true]);
+    fn nic_gets_time_to_negotiate_after_a_change_of_the_mtu() {
+        let mut host = Host::default();
+        let jumbo = |connected| Port { connected, mtu: 9_000 };
+        host.is_lost_after(UP, 1_000);
+        assert!(!host.is_lost_after(jumbo(false), 6_000));
+        assert!(!host.is_lost_after(jumbo(true), 1_000));
+
+        assert!(host.is_lost_after(DOWN, 10_200), "the link does not come back after the next change");
+    }
+
+    #[test]
+    fn flapping_uplink_is_lost_until_it_is_stable() {
+        let mut host = Host::default();
+        for _ in 0..4 {
+            host.is_lost_after(UP, 2_000);
+            assert!(!host.is_lost_after(DOWN, 1_200));
+        }
+        host.is_lost_after(UP, 2_000);
+        assert!(host.is_lost_after(DOWN, 1_200));
+
+        assert!(host.is_lost_after(UP, 28_000));
+        host.is_lost_after(DOWN, 200);
+        assert!(host.is_lost_after(UP, 28_000));
+        assert!(!host.is_lost_after(UP, 2_200));
+    }
+
+    #[test]
+    fn port_may_be_gone_while_the_configuration_is_reloaded() {
+        let mut host = Host::default();
+        host.is_lost_after(UP, 200);
+        assert!(!host.is_lost_after(NoPort, 8_000));
+        assert!(host.is_lost_after(NoPort, 2_200));
+    }
+
+    #[test]
+    fn bridge_without_a_port_is_host_only_unless_other_hosts_have_one() {
+        let mut host = Host::default();
+        assert!(!host.is_lost_after(NoPort, 60_000));
+
+        host.expected.insert("br0".into());
+        assert!(host.is_lost_after(NoPort, 200));
+        assert!(!host.is_lost_after(NoBridge, 60_000));
+
+        host.expected.clear();
+        assert!(!host.is_lost_after(NoPort, 200));
     }
 }

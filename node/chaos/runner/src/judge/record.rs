@@ -75,7 +75,7 @@ impl Default for OutageLimits {
 }
 
 impl OutageLimits {
-    /// The defaults for a run in which uplinks fail. A host waits for a second before it gives its uplink up.
+    /// The defaults for a run in which uplinks fail. A host waits for 1.5 s before it gives its uplink up.
     #[must_use]
     pub fn with_uplink_faults() -> Self {
         Self { lockstep_ms: 3_000, ..Self::default() }

@@ -1,10 +1,19 @@
 //! Watches the uplinks of the bridges that VMs use, and reports lost ones to the cluster.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    time::Duration,
+};
 
 use pollux_api::{Problem, ProblemCode};
-use pollux_net::rtnl_lock_offload;
-use pollux_state::{ClusterState, Command, feature_level::HEALING_SINCE};
+use pollux_healing::uplinks::UplinkSample;
+use pollux_net::{BridgeUplink, rtnl_lock_offload};
+use pollux_state::{
+    ClusterState, Command,
+    feature_level::{HEALING_SINCE, UPLINK_INVENTORY_SINCE},
+    limits::BRIDGES_MAX,
+};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
@@ -15,37 +24,50 @@ use crate::{
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The content of [`Command::ReportUplinks`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct UplinkReport {
+    lost: BTreeSet<String>,
+    present: BTreeSet<String>,
+}
+
 /// Never returns, except on a witness.
 pub(crate) async fn run(daemon: &DaemonContext) {
     if !daemon.is_witness() {
         // A report may wait for a quorum, and sampling must not.
-        let (sender, receiver) = watch::channel(BTreeSet::new());
+        let (sender, receiver) = watch::channel(UplinkReport::default());
         tokio::join!(sample(daemon, sender), report(daemon, receiver));
     }
 }
 
-fn reported(daemon: &DaemonContext) -> BTreeSet<String> {
-    daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.lost_uplinks.clone()).unwrap_or_default()
+fn last_report(daemon: &DaemonContext) -> UplinkReport {
+    let state = daemon.applied();
+    let Some(node) = state.nodes.get(&daemon.identity.node()) else { return UplinkReport::default() };
+    UplinkReport { lost: node.lost_uplinks.clone(), present: node.uplinked_bridges.clone() }
 }
 
-async fn sample(daemon: &DaemonContext, lost: watch::Sender<BTreeSet<String>>) {
-    let (started, mut applied, mut in_use) = (Instant::now(), daemon.consensus.watch(), BTreeSet::new());
+async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
+    let started = Instant::now();
+    let mut in_use = BTreeSet::new();
+    let mut expected = BTreeSet::new();
+    let mut applied = daemon.consensus.watch();
     applied.mark_changed();
     loop {
         if applied.has_changed().unwrap_or_default() {
             let state = applied.borrow_and_update().state.clone();
-            let bridges: BTreeSet<&String> =
-                state.vms.values().flat_map(|vm| vm.spec.connected_nics()).map(|nic| &nic.bridge).collect();
-            in_use = bridges.into_iter().cloned().collect();
+            in_use = distinct(state.vms.values().flat_map(|vm| vm.spec.connected_nics()).map(|nic| &nic.bridge));
+            let others = state.hosts().filter(|node| node.id != daemon.identity.node());
+            expected = distinct(others.flat_map(|node| &node.uplinked_bridges));
         }
-        let sample =
-            if in_use.is_empty() { Ok([].into()) } else { rtnl_lock_offload::run(pollux_net::connected_bridges).await };
-        match sample {
-            Ok(sample) => {
+
+        match sample_bridges(&in_use).await {
+            Ok(samples) => {
                 let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let mut uplinks = daemon.uplinks.lock();
-                uplinks.update(now, &sample, &in_use, &reported(daemon));
-                lost.send_replace(uplinks.lost());
+                uplinks.update(now, &samples, &expected, &last_report(daemon).lost);
+                // An entry with too many bridges would be refused, and the lost ones with it.
+                let present = uplinks.present().into_iter().take(BRIDGES_MAX).collect();
+                reports.send_replace(UplinkReport { lost: uplinks.lost(), present });
             }
             Err(error) => tracing::debug!(%error, "cannot determine the uplinks of the bridges"),
         }
@@ -53,14 +75,38 @@ async fn sample(daemon: &DaemonContext, lost: watch::Sender<BTreeSet<String>>) {
     }
 }
 
-async fn report(daemon: &DaemonContext, mut samples: watch::Receiver<BTreeSet<String>>) {
-    while samples.changed().await.is_ok() {
-        let lost = samples.borrow_and_update().clone();
-        if daemon.applied().level >= HEALING_SINCE && lost != reported(daemon) {
-            let reported = propose(daemon, daemon.minter().next_id(), Command::ReportUplinks { lost }).await;
-            if let Err(error) = reported {
-                tracing::debug!(%error, "cannot report the state of the uplinks");
-            }
+/// Copies each name only once: there are thousands of NICs on a few bridges.
+fn distinct<'a>(names: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    names.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+}
+
+async fn sample_bridges(names: &BTreeSet<String>) -> io::Result<BTreeMap<String, UplinkSample>> {
+    if names.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let bridges = rtnl_lock_offload::run(pollux_net::all_bridge_uplinks).await?;
+    let sample = |name: &String| match bridges.get(name) {
+        Some(&Some(BridgeUplink { connected, mtu })) => UplinkSample::Port { connected, mtu },
+        Some(None) => UplinkSample::NoPort,
+        None => UplinkSample::NoBridge,
+    };
+    Ok(names.iter().map(|name| (name.clone(), sample(name))).collect())
+}
+
+async fn report(daemon: &DaemonContext, mut reports: watch::Receiver<UplinkReport>) {
+    while reports.changed().await.is_ok() {
+        let mut report = reports.borrow_and_update().clone();
+        let level = daemon.applied().level;
+        if level < UPLINK_INVENTORY_SINCE {
+            report.present.clear();
+        }
+        if level < HEALING_SINCE || report == last_report(daemon) {
+            continue;
+        }
+
+        let command = Command::ReportUplinks { lost: report.lost, present: report.present };
+        if let Err(error) = propose(daemon, daemon.minter().next_id(), command).await {
+            tracing::debug!(%error, "cannot report the state of the uplinks");
         }
     }
 }
@@ -71,8 +117,8 @@ pub(crate) fn problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
     let problems = affected.map(|node| {
         let bridges = Vec::from_iter(node.lost_uplinks.iter().map(String::as_str)).join(", ");
         let what = format!("node {} has lost the uplink of bridge {bridges}", node.name);
-        let todo = "check its cable, NIC and switch port. Protected VMs migrate to a host that has the uplink; the \
-                    problem ends 30 s after the link is back";
+        let todo = "check its cable, NIC and switch port, and that the NIC is in the bridge (`bridge link`). Protected \
+                    VMs migrate to a host that has the uplink; the problem ends 30 s after the link is back";
         Problem::new(ProblemCode::UplinkLost, what, todo).nodes([&node.name])
     });
     problems.collect()

@@ -377,6 +377,7 @@ mod tests {
             witness: false,
             rack: None,
             lost_uplinks: Default::default(),
+            uplinked_bridges: Default::default(),
             links: Default::default(),
         }
     }
