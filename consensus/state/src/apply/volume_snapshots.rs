@@ -18,6 +18,7 @@ use crate::{
     UnixMs,
     apply::lookup::VolumeTerm,
     command::{ApplyOutcome, Refusal, VolumeRollback},
+    feature_level::STABLE_REPLICAS_SINCE,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{ClusterLimits, REPLICAS_MAX},
     validation::check_name,
@@ -140,12 +141,7 @@ impl LogEntryApplier<'_> {
             check_finished(snapshot)?;
             self.check_vm_stopped(volume)?;
             self.check_idle(volume)?;
-            let of = usable_sources(snapshot, chosen)?;
-            let elsewhere = |pool: &PoolId| of.iter().all(|(_, copied)| copied != pool);
-            let replaced = self.state.rebuild_of(*id).and_then(|rebuild| rebuild.from);
-            let kept = volume.replicas.iter().filter(|(id, _)| Some(**id) != replaced);
-            let pools = kept.map(|(_, replica)| replica.pool).filter(elsewhere);
-            let empty: Vec<PoolId> = pools.take(REPLICAS_MAX.saturating_sub(of.len())).collect();
+            let (of, empty) = self.replicas_after_rollback(volume, usable_sources(snapshot, chosen)?);
             if plan.insert(*id, (of, empty, snapshot.size, snapshot.name.clone())).is_some() {
                 return Err(Refusal::volume(volume, "it cannot be rolled back to two snapshots"));
             }
@@ -165,6 +161,43 @@ impl LogEntryApplier<'_> {
             self.event(EventSubject::volume(id), text);
         }
         Ok(ApplyOutcome::Done)
+    }
+
+    /// Chooses the replicas of a rolled back volume: those of the snapshot's `sources` that are cloned, and the pools that
+    /// get an empty replica to resync.
+    ///
+    /// Snapshots stay behind when a replica is moved or rebuilt, so their pools may no longer be the volume's.
+    fn replicas_after_rollback(
+        &self,
+        volume: &Volume,
+        mut sources: Vec<(ReplicaId, PoolId)>,
+    ) -> (Vec<(ReplicaId, PoolId)>, Vec<PoolId>) {
+        let replaced = self.state.rebuild_of(volume.id).and_then(|rebuild| rebuild.from);
+        let kept = volume.replicas.iter().filter(|(id, _)| Some(**id) != replaced);
+        let current: Vec<PoolId> = kept.map(|(_, replica)| replica.pool).collect();
+        let mut empty = current.clone();
+        empty.retain(|pool| sources.iter().all(|(_, cloned)| cloned != pool));
+
+        if self.state.level < STABLE_REPLICAS_SINCE {
+            empty.truncate(REPLICAS_MAX.saturating_sub(sources.len()));
+            return (sources, empty);
+        }
+        if empty.len() < current.len() {
+            sources.retain(|(_, pool)| current.contains(pool));
+            return (sources, empty);
+        }
+
+        // No pool has both, and the data has to come from somewhere. One clone takes the place of one replica: the one
+        // on its own node if there is one, so that no node gets two.
+        let node_of = |pool: &PoolId| self.state.pools.get(pool).map(|pool| pool.node);
+        let neighbour = |source: &PoolId| empty.iter().position(|pool| node_of(pool) == node_of(source));
+        sources.sort_by_key(|(_, pool)| neighbour(pool).is_none());
+        sources.truncate(1);
+        let displaced = sources.first().and_then(|(_, pool)| neighbour(pool)).or(empty.len().checked_sub(1));
+        if let Some(position) = displaced {
+            empty.remove(position);
+        }
+        (sources, empty)
     }
 
     /// Checks that no replica is still waiting to be copied from this volume.

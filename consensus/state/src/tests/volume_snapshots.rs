@@ -128,6 +128,32 @@ fn rollback_needs_a_source_and_keeps_replica_count() {
     assert_eq!(cluster.data().set.len(), 1);
 }
 
+/// The pools of `data` after a rollback to `monday`, each with true if it gets a clone. Since that snapshot in n1:fast
+/// and n2:fast, the replicas have moved to `pools`.
+fn pools_after_rollback(level: u32, pools: &[PoolId]) -> Vec<(PoolId, bool)> {
+    let mut cluster = with_monday();
+    cluster.stop_web(DesiredVmState::Stopped { force: true });
+    cluster.state.level = level;
+    let data = cluster.state.volumes.get_mut(&DATA).unwrap();
+    data.remove_replicas(|replica| replica == R2 && pools.len() == 1);
+    for (replica, pool) in data.replicas.values_mut().zip(pools) {
+        replica.pool = *pool;
+    }
+
+    cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
+    cluster.data().replicas.values().map(|replica| (replica.pool, replica.copies.is_some())).collect()
+}
+
+#[test]
+fn rollback_after_a_rebuild_keeps_the_number_of_replicas() {
+    assert_eq!(pools_after_rollback(8, &[P1, P3]), [(P1, true), (P3, false)]);
+    assert_eq!(pools_after_rollback(8, &[P2]), [(P2, true)], "a removed replica does not come back");
+    assert_eq!(pools_after_rollback(8, &[P3]), [(P1, true)], "only the snapshot's pools have the data");
+
+    // Nodes of release 0.4.0 apply the same entry.
+    assert_eq!(pools_after_rollback(7, &[P1, P3]), [(P1, true), (P2, true), (P3, false)]);
+}
+
 #[test]
 fn writer_change_invalidates_a_pending_snapshot() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
