@@ -103,6 +103,9 @@ pub struct Volume {
     /// The image that it belongs to. It is then read-only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// The position in the log at which a user last moved or removed one of its replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placed_by_user: Option<u64>,
 }
 
 fn is_zero(count: &u8) -> bool {

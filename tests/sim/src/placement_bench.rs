@@ -156,6 +156,7 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         rewind: None,
         missing_replicas: 0,
         mismatched: Default::default(),
+        placed_by_user: None,
         restore: None,
         snapshot: None,
         annotations: None,

@@ -9,7 +9,7 @@ use alloc::{format, string::String};
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::HEALING_SINCE,
+    feature_level::{HEALING_SINCE, STABLE_REPLICAS_SINCE},
     frozen_reason_texts::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
@@ -73,7 +73,18 @@ impl LogEntryApplier<'_> {
             format!("the replica of volume {volume} in {location} was removed")
         });
         let version = self.volume_mut(id)?.remove_replicas(|id| id == replica);
+        self.record_user_placement(id);
         Ok(ApplyOutcome::Set(version))
+    }
+
+    /// Notes that a user has taken a replica out of its pool, so that self-healing does not put one back.
+    pub(super) fn record_user_placement(&mut self, id: VolumeId) {
+        if self.state.level < STABLE_REPLICAS_SINCE || self.proposal.trigger.is_some() {
+            return;
+        }
+        if let Some(volume) = self.state.volumes.get_mut(&id) {
+            volume.placed_by_user = Some(self.position.index);
+        }
     }
 
     /// Until a guest has resumed after a takeover, only the replicas on its new host can roll back to its last epoch.

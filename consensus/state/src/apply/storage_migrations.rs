@@ -46,6 +46,7 @@ impl LogEntryApplier<'_> {
         let text = format!("volume {volume_name} is migrating from {from_place} to {to_place}");
         let to = self.new_replica(id, pool)?;
         self.volume_mut(id)?.moving = Some(StorageMigration { op, from, to, kept: None });
+        self.record_user_placement(id);
         let kind =
             OperationKind::MoveVolume { volume: id, volume_name, from, to, from_place, to_place, keep_ms, bandwidth };
         self.insert_operation(kind, Some(at));

@@ -92,6 +92,7 @@ impl LogEntryApplier<'_> {
             rewind: None,
             missing_replicas: 0,
             mismatched: BTreeSet::new(),
+            placed_by_user: None,
             restore: None,
             annotations: None,
             image: None,

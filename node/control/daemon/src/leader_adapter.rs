@@ -85,7 +85,7 @@ impl LeaderContext for DaemonApiService {
             let storage = if is_remote { MigrationStorageMode::RemoteStorage } else { MigrationStorageMode::Auto };
             let along = self
                 .checker(&state, &health)
-                .check_migration(vm, to, &StorageMigrationOptions { storage, pool: None })
+                .check_migration(vm, to, &StorageMigrationOptions { storage, pool: None, is_automatic: true })
                 .await?;
             let options = MigrationOptions {
                 blackout_ms_max: BLACKOUT_MS_DEFAULT,

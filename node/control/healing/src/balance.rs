@@ -15,11 +15,12 @@ use pollux_state::{
     ClusterState,
     id::{NodeId, VmId},
     node::Node,
+    operation::{Operation, OperationKind},
     placement::{PlacementBlockerKind, VmScheduler, capacity_mib, needed_mib},
     vm::{DesiredVmState, Vm, VmOwnershipPhase},
 };
 
-use crate::{Observations, evacuation::is_backing_off};
+use crate::{CANCELLED_HOLD_MS, Observations, evacuation::is_backing_off, replica_placement::ReplicaPlacer};
 
 /// The narrowing of a gap that is worth a migration, in percentage points.
 const GAIN_MIN: u64 = 10;
@@ -71,6 +72,7 @@ pub struct Balancer<'a> {
     load: &'a CpuLoad,
     mode: BalanceMode,
     scheduler: VmScheduler<'a>,
+    placer: ReplicaPlacer<'a>,
     /// The allocated memory in MiB, and the CPU load, of each healthy host.
     usage: BTreeMap<NodeId, [u64; 2]>,
     /// VMs that stay where they are.
@@ -82,7 +84,7 @@ pub struct Balancer<'a> {
 }
 
 impl<'a> Balancer<'a> {
-    /// A balancer for this state. Migrations in progress count as done.
+    /// A balancer for this state. Migrations in progress count as done. Volumes are copied only to the pools in `seen`.
     #[must_use]
     pub fn new(state: &'a ClusterState, seen: &'a Observations, load: &'a CpuLoad, mode: BalanceMode) -> Self {
         let scheduler = VmScheduler::new(state, seen.down());
@@ -102,7 +104,18 @@ impl<'a> Balancer<'a> {
             }
         }
         let (pinned, avoided, refused) = Default::default();
-        Self { state, seen, load, mode, scheduler, usage, pinned, avoided, refused }
+        Self {
+            state,
+            seen,
+            load,
+            mode,
+            scheduler,
+            placer: ReplicaPlacer::new(state, seen),
+            usage,
+            pinned,
+            avoided,
+            refused,
+        }
     }
 
     fn movable_vms(&self) -> impl Iterator<Item = (&'a Vm, &'a Node)> {
@@ -147,6 +160,7 @@ impl<'a> Balancer<'a> {
         let ((_, resource), vm, from, to) = useful.into_iter().find(|(_, vm, from, to)| {
             self.scheduler.blockers((*vm).into(), to).is_empty()
                 && self.scheduler.live_blockers(vm, from.id, to.id).is_empty()
+                && (self.mode == BalanceMode::Requested || !self.undoes_user_migration(vm, to.id))
                 && self.is_acceptable(vm, to, self.scheduler.rack_conflicts((*vm).into(), from))
         })?;
         let [here, there] = [from, to].map(|node| self.shares(node, [0; 2], [0; 2])[resource]);
@@ -197,7 +211,20 @@ impl<'a> Balancer<'a> {
         })
     }
 
-    /// True if the VM would lose neither its network, nor its protection, nor its spread over racks.
+    /// True if a user has recently migrated the VM away from `node`, other than by draining it.
+    fn undoes_user_migration(&self, vm: &Vm, node: NodeId) -> bool {
+        let Some(last) = self.state.last_migration(vm.id) else { return false };
+        let has_left = last.is_done() && matches!(last.kind, OperationKind::Migrate { from, .. } if from == node);
+        let is_recent = last.ended.as_ref().is_some_and(|(at, _)| self.seen.now.abs_diff(*at) < CANCELLED_HOLD_MS);
+        let is_its_drain = |operation: &Operation| {
+            matches!(operation.kind, OperationKind::Drain { node: drained, .. } if drained == node)
+                && operation.index < last.index
+                && operation.ended.as_ref().is_none_or(|(at, _)| *at >= last.started)
+        };
+        has_left && is_recent && last.trigger.is_none() && !self.state.operations.values().any(is_its_drain)
+    }
+
+    /// True if the VM would lose neither its network, nor its protection, nor its spread over racks, and its volumes fit.
     fn is_acceptable(&self, vm: &Vm, to: &Node, rack_conflicts_max: usize) -> bool {
         self.usage.contains_key(&to.id)
             && !self.avoided.contains(&to.id)
@@ -206,6 +233,7 @@ impl<'a> Balancer<'a> {
             && (!vm.has_synced_secondary() || self.state.stays_protected(vm, to.id))
             && self.scheduler.rack_conflicts(vm.into(), to) <= rack_conflicts_max
             && (self.mode == BalanceMode::Requested || !is_backing_off(self.state, self.seen, vm))
+            && self.placer.copies_for_migration(vm, to.id).is_some()
     }
 }
 
@@ -221,6 +249,9 @@ impl Iterator for Balancer<'_> {
             self.usage.entry(step.to).and_modify(|used| used[at] += moved[at]);
         }
         self.scheduler.assign(vm, step.to);
+        for (volume, pool) in self.placer.copies_for_migration(vm, step.to).unwrap_or_default() {
+            self.placer.assign(volume, pool);
+        }
         self.pinned.insert(vm.id);
         Some(step)
     }
@@ -228,10 +259,13 @@ impl Iterator for Balancer<'_> {
 
 #[cfg(test)]
 mod tests {
-    use pollux_state::vm::Protection;
+    use pollux_state::{id::PoolId, operation::OperationResult, vm::Protection};
 
     use super::*;
-    use crate::test_cluster::{TestCluster, node};
+    use crate::{
+        PoolSpace,
+        test_cluster::{GIB, TestCluster, node},
+    };
 
     /// Plans migrations, and carries them out.
     fn balance(cluster: &mut TestCluster, load: &CpuLoad, mode: BalanceMode) -> Vec<BalanceStep> {
@@ -269,6 +303,7 @@ mod tests {
     #[test]
     fn automatic_migration_must_be_worth_its_copy() {
         let mut cluster = TestCluster::new(2);
+        cluster.seen.pools.insert(PoolId(2), PoolSpace { size: 4 << 40, free: 4 << 40, ..PoolSpace::default() });
         for _ in 0..2 {
             let data = cluster.add_volume(&[1]);
             cluster.state.volumes.get_mut(&data).unwrap().size = 1 << 40;
@@ -276,6 +311,32 @@ mod tests {
         }
         assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::AutoStart), []);
         assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Requested).len(), 1);
+    }
+
+    #[test]
+    fn no_pool_is_filled_beyond_its_warning_mark() {
+        let migrations = |free_gib: u64| {
+            let mut cluster = TestCluster::new(2);
+            for _ in 0..6 {
+                let data = cluster.add_volume(&[1]);
+                cluster.run_vm(1, &[data], Protection::None);
+            }
+            cluster.seen.pools.get_mut(&PoolId(2)).unwrap().free = free_gib * GIB;
+            balance(&mut cluster, &CpuLoad::default(), BalanceMode::Auto).len()
+        };
+        assert_eq!([100, 35, 25, 15].map(migrations), [3, 2, 1, 0], "each takes 10 GiB, and 10 GiB stay free");
+    }
+
+    #[test]
+    fn vm_is_not_sent_back_to_the_host_that_a_user_took_it_from() {
+        let (mut cluster, vms) = with_vms(2, &[2; 3]);
+        for vm in vms {
+            cluster.record_migration(vm, 1, None, OperationResult::Relocated);
+        }
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Auto), []);
+
+        cluster.seen.now += CANCELLED_HOLD_MS;
+        assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Auto).len(), 1);
     }
 
     #[test]

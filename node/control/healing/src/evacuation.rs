@@ -7,7 +7,7 @@ use pollux_state::{
     ClusterState,
     id::{NodeId, VmId},
     node::Node,
-    operation::{OperationKind, OperationResult},
+    operation::{Operation, OperationKind, OperationResult},
     placement::{VmScheduler, by_priority},
     settings::REBUILD_AFTER_MS_DEFAULT,
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase},
@@ -64,6 +64,7 @@ pub fn plan(state: &ClusterState, seen: &Observations, failed_logs: &BTreeSet<No
         }
         let mut targets = scheduler.ranked_live(vm, host.id);
         targets.retain(|to| seen.is_healthy(*to) && is_improvement(state, vm, host, *to, &cause));
+        targets.sort_by_cached_key(|to| failed_migrations(state, vm, *to));
         if let Some(best) = targets.first() {
             LazyCell::force_mut(&mut scheduler).assign(vm, *best);
         }
@@ -143,6 +144,16 @@ fn is_improvement(state: &ClusterState, vm: &Vm, host: &Node, to: NodeId, cause:
         }
 }
 
+/// The number of failed attempts to migrate the VM from its host to `node`. The cause may be that node.
+fn failed_migrations(state: &ClusterState, vm: &Vm, node: NodeId) -> usize {
+    let has_failed = |operation: &&Operation| {
+        operation.kind.vm_migration() == Some((vm.id, node))
+            && matches!(operation.kind, OperationKind::Migrate { from, .. } if from == vm.location())
+            && matches!(operation.ended, Some((_, OperationResult::Failed { .. })))
+    };
+    state.operations.values().filter(has_failed).count()
+}
+
 /// True if an automatic migration of the VM failed just now, or a user has cancelled one.
 pub(crate) fn is_backing_off(state: &ClusterState, seen: &Observations, vm: &Vm) -> bool {
     let Some(last) = state.last_migration(vm.id).filter(|it| it.trigger.is_some()) else { return false };
@@ -186,6 +197,18 @@ mod tests {
 
         cluster.state.healing.paused_until = cluster.seen.now + 1;
         assert_eq!(targets(&cluster), []);
+    }
+
+    #[test]
+    fn next_attempt_goes_to_another_host() {
+        let mut cluster = TestCluster::new(3);
+        let vm = cluster.run_vm(1, &[], Protection::Restart);
+        lose_uplink(&mut cluster, 1);
+        assert_eq!(targets(&cluster)[0].1, [2, 3]);
+
+        cluster.record_migration(vm, 2, Some("a test"), OperationResult::Failed { reason: "QEMU crashed".into() });
+        cluster.seen.now += RETRY_MS;
+        assert_eq!(targets(&cluster)[0].1, [3, 2]);
     }
 
     #[test]

@@ -20,6 +20,7 @@ extern crate std;
 
 pub mod balance;
 pub mod ca_key;
+mod copy_failures;
 pub mod evacuation;
 mod observations;
 pub mod rebuild;

@@ -11,7 +11,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use pollux_state::{
     ClusterState, VolumeCommand,
     ha_settings::HaSuspension,
-    id::{NodeId, OpId, ReplicaId, VolumeId},
+    id::{NodeId, OpId, PoolId, ReplicaId, VolumeId},
     limits::{REBUILDS_MAX, REPLICAS_MAX},
     operation::{OperationKind, OperationResult, Rebuild},
     vm::DesiredVmState,
@@ -20,13 +20,14 @@ use pollux_state::{
 
 use self::loss::{LossDetector, ReplicaLoss};
 pub use self::wait_reasons::{RebuildBlocker, RebuildWait};
-use crate::{CANCELLED_HOLD_MS, Observations, replica_placement::ReplicaPlacer};
+use crate::{CANCELLED_HOLD_MS, Observations, copy_failures::CopyFailures, replica_placement::ReplicaPlacer};
 
 /// Copies that a node sends at the same time, and that it receives. More would not finish sooner, and would slow its
 /// guests down.
 pub const COPIES_PER_NODE_MAX: usize = 2;
-/// The delay after a failed attempt, in milliseconds.
+/// The delay after a failed attempt, in milliseconds. It doubles with each further failure in the same pool.
 const RETRY_MS: u64 = 30_000;
+const RETRY_MS_MAX: u64 = 30 * 60_000;
 
 /// The next steps, and everything that waits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub enum PlannerDefect {
     NoSuspension,
     /// Any number of copies run at once.
     NoBudget,
+    /// A pool is chosen regardless of the copies that have failed in it.
+    NoFailureMemory,
 }
 
 /// True if [`plan`] can find anything to do without a host or pool failing first.
@@ -103,6 +106,9 @@ impl<'a> RebuildPlanner<'a> {
         let mut placer = ReplicaPlacer::new(state, seen);
         if defect == Some(PlannerDefect::NoReservations) {
             placer.forget_reservations();
+        }
+        if defect == Some(PlannerDefect::NoFailureMemory) {
+            placer.failures = CopyFailures::default();
         }
         Self {
             state,
@@ -208,7 +214,8 @@ impl<'a> RebuildPlanner<'a> {
         Ok(Some(Need { from, is_migration: false, is_requested: false, to: None, why }))
     }
 
-    /// An urgent evacuation leaves a VM's volumes behind. Afterwards, one replica follows it.
+    /// An urgent evacuation leaves a VM's volumes behind. Afterwards, one replica follows it, unless a user has placed the
+    /// replicas since.
     fn follow_evacuated_vm(&self, volume: &Volume) -> Option<Need> {
         let state = self.state;
         state.settings.rebuild_after_ms()?;
@@ -219,6 +226,9 @@ impl<'a> RebuildPlanner<'a> {
             return None;
         }
         let last = state.last_migration(vm.id).filter(|it| it.trigger.is_some())?;
+        if volume.placed_by_user.is_some_and(|index| index > last.index) {
+            return None;
+        }
         let OperationKind::Migrate { from: left, to, .. } = last.kind else { return None };
         last.ended.as_ref().filter(|(_, result)| result.is_done() && to == host.id)?;
         // The secondary keeps its replica, and the volume stays in as many racks.
@@ -254,14 +264,15 @@ impl<'a> RebuildPlanner<'a> {
         if volume.replicas.len() >= REPLICAS_MAX {
             return Err(RebuildWait::Blocked(RebuildBlocker::TooManyReplicas));
         }
-        self.check_backoff(volume)?;
         let limit = if self.defect == Some(PlannerDefect::NoBudget) { usize::MAX } else { COPIES_PER_NODE_MAX };
         let is_busy = |copies: &BTreeMap<NodeId, usize>, node| copies.get(&node).is_some_and(|count| *count >= limit);
+        // The choice is the costly part, and thousands of volumes may be queued.
         if is_busy(&self.sending, sender) || self.running >= REBUILDS_MAX {
-            return Err(RebuildWait::Queued);
+            return self.check_backoff(volume, RETRY_MS).and(Err(RebuildWait::Queued));
         }
         let pool = self.placer.choose_on(need.to, volume, need.from, |node| is_busy(&self.receiving, node));
         let pool = pool.map_err(|why| RebuildWait::Blocked(RebuildBlocker::NoPool(why)))?;
+        self.check_backoff(volume, self.retry_delay_ms(pool.id))?;
         if is_busy(&self.receiving, pool.node) {
             return Err(RebuildWait::Queued);
         }
@@ -305,8 +316,14 @@ impl<'a> RebuildPlanner<'a> {
         state.idle_volume_maintainer(volume).ok_or(RebuildBlocker::NoSource)
     }
 
-    /// Waits after an automatic operation on the volume has failed, or a user has cancelled it.
-    fn check_backoff(&self, volume: &Volume) -> Result<(), RebuildWait> {
+    /// The delay between attempts to copy a volume to this pool, in milliseconds.
+    fn retry_delay_ms(&self, pool: PoolId) -> u64 {
+        let doublings = self.placer.failures.count(pool).saturating_sub(1);
+        RETRY_MS.saturating_mul(2_u64.saturating_pow(doublings)).min(RETRY_MS_MAX)
+    }
+
+    /// Waits for `retry_ms` after an automatic operation on the volume has failed, and longer if a user has cancelled it.
+    fn check_backoff(&self, volume: &Volume, retry_ms: u64) -> Result<(), RebuildWait> {
         let of_volume = self.state.operations.values().filter(|it| {
             it.trigger.is_some()
                 && matches!(it.kind, OperationKind::Rebuild { volume: id, .. } | OperationKind::MoveVolume { volume: id, .. } if id == volume.id)
@@ -314,7 +331,7 @@ impl<'a> RebuildPlanner<'a> {
         let Some(last) = of_volume.max_by_key(|it| it.index) else { return Ok(()) };
         let (ended, hold_ms) = match &last.ended {
             Some((at, _)) if last.cancel => (at, CANCELLED_HOLD_MS),
-            Some((at, OperationResult::Failed { .. })) => (at, RETRY_MS),
+            Some((at, OperationResult::Failed { .. })) => (at, retry_ms),
             _ => return Ok(()),
         };
         // A clock that was ahead must not make the wait longer.

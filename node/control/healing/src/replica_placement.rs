@@ -16,7 +16,7 @@ use pollux_state::{
     volume::{Pool, Volume},
 };
 
-use crate::{Observations, PoolSpace};
+use crate::{Observations, PoolSpace, copy_failures::CopyFailures};
 
 /// The reason why no pool can take a replica: that of the pool that comes closest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +53,7 @@ pub struct ReplicaPlacer<'a> {
     provisioned: BTreeMap<PoolId, u64>,
     with_snapshots: BTreeSet<VolumeId>,
     chosen: BTreeMap<VolumeId, Vec<PoolId>>,
+    pub(crate) failures: CopyFailures,
 }
 
 impl<'a> ReplicaPlacer<'a> {
@@ -72,7 +73,16 @@ impl<'a> ReplicaPlacer<'a> {
                 }
             }
         }
-        Self { state, seen, scheduler: OnceCell::new(), reserved, provisioned, with_snapshots, chosen: BTreeMap::new() }
+        Self {
+            state,
+            seen,
+            scheduler: OnceCell::new(),
+            reserved,
+            provisioned,
+            with_snapshots,
+            chosen: BTreeMap::new(),
+            failures: CopyFailures::new(state, seen.now),
+        }
     }
 
     /// Forgets the space that unfinished copies need: a defect, for negative controls.
@@ -129,9 +139,13 @@ impl<'a> ReplicaPlacer<'a> {
             let (there, elsewhere): (Vec<&Volume>, Vec<&Volume>) =
                 siblings.iter().partition(|it| self.pools_of(it, None).any(|pool| pool.node == node.id));
             let all_bytes = elsewhere.iter().chain([&volume]).map(|it| data_bytes(self.seen, it)).sum();
+            // One failure may have been a reboot, which is no reason to separate a VM's volumes.
+            let failures = self.failures.count(pool.id);
             let rank = (
+                failures.saturating_sub(1),
                 Reverse(there.len()),
                 vm.is_some_and(|vm| !self.can_host(vm, node)),
+                failures,
                 !self.has_space(pool.id, space, all_bytes),
                 others.iter().any(|other| other.shares_rack_with(node)),
                 model.is_some_and(|model| model.name != pool.name),
@@ -150,6 +164,38 @@ impl<'a> ReplicaPlacer<'a> {
         *self.reserved.entry(pool).or_default() += data_bytes(self.seen, volume);
         *self.provisioned.entry(pool).or_default() += volume.size;
         self.chosen.entry(volume.id).or_default().push(pool);
+    }
+
+    /// The volumes that a migration of `vm` to `node` would copy, each with its new pool. `None`: one of those pools cannot
+    /// be used, or would be filled beyond its warning mark.
+    pub(crate) fn copies_for_migration(&self, vm: &Vm, node: NodeId) -> Option<Vec<(&'a Volume, PoolId)>> {
+        let state = self.state;
+        let mut copies = Vec::new();
+        let mut needed = BTreeMap::<PoolId, u64>::new();
+        for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
+            if self.pools_of(volume, None).any(|pool| pool.node == node) {
+                continue;
+            }
+            let pool = self.migration_pool(volume, vm.location(), node)?;
+            let bytes = needed.entry(pool).or_default();
+            *bytes += data_bytes(self.seen, volume);
+            if !self.has_space(pool, self.seen.pools.get(&pool)?, *bytes) {
+                return None;
+            }
+            copies.push((volume, pool));
+        }
+        Some(copies)
+    }
+
+    /// The pool that a VM's migration uses by default: the target's only one, or the one with the name of the source's.
+    fn migration_pool(&self, volume: &Volume, from: NodeId, to: NodeId) -> Option<PoolId> {
+        let pools: Vec<&Pool> = self.state.pools.values().filter(|pool| pool.node == to).collect();
+        if let [only] = pools[..] {
+            return Some(only.id);
+        }
+        let of_authority = || self.state.pools.get(&volume.replicas.get(&volume.authority)?.pool);
+        let source = self.pools_of(volume, None).find(|pool| pool.node == from).or_else(of_authority)?;
+        pools.iter().find(|pool| pool.name == source.name).map(|pool| pool.id)
     }
 
     fn obstacle(&self, volume: &Volume, pool: &Pool, space: &PoolSpace) -> Option<NoPool> {

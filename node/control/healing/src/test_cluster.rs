@@ -8,6 +8,7 @@ use pollux_state::{
     feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     node::HostCapabilities,
+    operation::{MigrationOptions, Operation, OperationKind, OperationResult},
     outage_event_dedup::NodeOrQuorumChange,
     vm::{AttachedDisk, DesiredVmState, Nic, Protection, VmOwnershipPhase, VmSpec},
 };
@@ -66,10 +67,24 @@ impl TestCluster {
 
     #[track_caller]
     pub(crate) fn apply_by(&mut self, by: NodeId, command: impl Into<Command>) -> ApplyOutcome {
+        self.propose(by, Some("a test"), command.into())
+    }
+
+    #[track_caller]
+    pub(crate) fn apply_as_user(&mut self, command: impl Into<Command>) -> ApplyOutcome {
+        self.propose(node(1), None, command.into())
+    }
+
+    fn next_id(&mut self) -> OpId {
         self.entries += 1;
-        let (id, at) = (OpId(u128::from(self.entries).to_be_bytes()), self.seen.now);
-        let proposal =
-            Proposal { id, by, at, user: None, scope: None, trigger: Some("a test".into()), command: command.into() };
+        OpId(u128::from(self.entries).to_be_bytes())
+    }
+
+    #[track_caller]
+    fn propose(&mut self, by: NodeId, trigger: Option<&str>, command: Command) -> ApplyOutcome {
+        let id = self.next_id();
+        let trigger = trigger.map(Into::into);
+        let proposal = Proposal { id, by, at: self.seen.now, user: None, scope: None, trigger, command };
         self.state.apply(self.entries, &proposal).outcome.into_result().unwrap()
     }
 
@@ -127,6 +142,36 @@ impl TestCluster {
     pub(crate) fn relocate(&mut self, vm: VmId, to: NodeId) {
         let vm = self.state.vms.get_mut(&vm).unwrap();
         (vm.home, vm.phase) = (to, VmOwnershipPhase::Running { owner: Owner { node: to, incarnation: FIRST } });
+    }
+
+    /// Records a migration that has just ended, and carries it out if it has succeeded. Without `trigger` it is a user's.
+    pub(crate) fn record_migration(&mut self, vm: VmId, to: u64, trigger: Option<&str>, result: OperationResult) {
+        let kind = OperationKind::Migrate {
+            vm,
+            vm_name: self.state.vms[&vm].spec.name.clone(),
+            from: self.state.vms[&vm].location(),
+            to: node(to),
+            generation: self.state.vms[&vm].generation,
+            options: MigrationOptions { blackout_ms_max: 100, bandwidth: None, throttle: false, warm: false },
+            cold: false,
+        };
+        if result.is_done() {
+            self.relocate(vm, node(to));
+        }
+
+        let id = self.next_id();
+        let now = self.seen.now;
+        let operation = Operation {
+            id,
+            kind,
+            cancel: false,
+            index: self.entries,
+            started: now,
+            begun: Some(now),
+            ended: Some((now, result)),
+            trigger: trigger.map(Into::into),
+        };
+        self.state.operations.insert(id, operation);
     }
 
     /// The writer takes the replica on a node out of the in-sync set.

@@ -57,7 +57,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
 }
 
 async fn start_if_worthwhile(daemon: &dyn LeaderContext, state: &ClusterState, unsettled: BTreeSet<NodeId>) {
-    let Some(seen) = observe(daemon).await else { return };
+    let Some(mut seen) = observe(daemon).await else { return };
     let is_recent = |it: &Operation| {
         it.kind == OperationKind::Balance
             && it.ended.as_ref().is_some_and(|(at, _)| seen.now.abs_diff(*at) < AUTO_PAUSE_MS)
@@ -67,6 +67,7 @@ async fn start_if_worthwhile(daemon: &dyn LeaderContext, state: &ClusterState, u
     if !is_quiet || state.suspension(&seen.down(), seen.now).is_some() {
         return;
     }
+    daemon.observe_storage(state, &mut seen).await;
     let load = daemon.cpu_load(state, &seen).await;
     let mut balancer = Balancer::new(state, &seen, &load, BalanceMode::AutoStart);
     balancer.avoided = unsettled;
@@ -90,7 +91,8 @@ async fn advance(
     let running = migrations().filter(|(it, _)| it.ended.is_none()).count();
     let slots = MIGRATIONS_PER_NODE_MAX.saturating_sub(running);
     let seen = if slots > 0 { observe(daemon).await } else { None };
-    let Some(seen) = seen else { return run };
+    let Some(mut seen) = seen else { return run };
+    daemon.observe_storage(state, &mut seen).await;
     let mut run = match run.filter(|run| run.op == operation.id) {
         Some(run) => run,
         None => BalanceRun { op: operation.id, load: daemon.cpu_load(state, &seen).await, refused: BTreeSet::new() },

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pollux_api::{Blocker, MigrationStorageMode, MigrationVolumePlanView};
+use pollux_healing::replica_placement::NoPool;
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
@@ -32,6 +33,8 @@ pub(crate) struct StorageMigrationOptions {
     pub(crate) storage: MigrationStorageMode,
     /// The pool at the target.
     pub(crate) pool: Option<String>,
+    /// True if the cluster has chosen the target. Only a user may fill a pool beyond its warning mark.
+    pub(crate) is_automatic: bool,
 }
 
 /// The effects of a migration on a VM's volumes.
@@ -76,7 +79,8 @@ pub(crate) async fn plan_for_secondary(
 ) -> StorageMigrationPlan {
     let lacks = |it: &&Volume| it.replicas.keys().all(|id| state.node_of_replica(it, *id) != Some(to));
     let missing = volumes(state, vm).filter(lacks).collect();
-    plan_volumes(daemon, state, missing, (from, to), &StorageMigrationOptions::default()).await
+    let options = StorageMigrationOptions { is_automatic: true, ..StorageMigrationOptions::default() };
+    plan_volumes(daemon, state, missing, (from, to), &options).await
 }
 
 fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
@@ -106,7 +110,7 @@ async fn plan_volumes(
         plan.disks.push(view);
     }
     if !plan.migrations.is_empty() {
-        plan.check_space(state, &usage(daemon, state, to, &plan.migrations).await);
+        plan.check_space(state, &usage(daemon, state, to, &plan.migrations).await, options.is_automatic);
     }
     plan
 }
@@ -119,13 +123,23 @@ async fn usage(
     along: &[VolumeMigratingWithVm],
 ) -> Vec<PoolUsage> {
     let copied = along.iter().filter_map(|it| state.volumes.get(&it.volume));
+    let copied =
+        copied.chain(along.iter().flat_map(|along| unfinished_copies(state, along.pool)).map(|(volume, _)| volume));
     let nodes = copied.filter_map(|it| state.node_of_replica(it, it.authority)).chain([to]).collect();
     usage_on(daemon, &nodes).await
 }
 
+/// The replicas in `pool` that are still being filled, each with its volume.
+fn unfinished_copies(state: &ClusterState, pool: PoolId) -> impl Iterator<Item = (&Volume, ReplicaId)> {
+    state.volumes_in(pool).filter_map(move |volume| {
+        let (id, _) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool && replica.filling)?;
+        Some((volume, *id))
+    })
+}
+
 impl StorageMigrationPlan {
     /// Determines the amount of data to copy, and checks the free space for it.
-    fn check_space(&mut self, state: &ClusterState, usage: &[PoolUsage]) {
+    fn check_space(&mut self, state: &ClusterState, usage: &[PoolUsage], is_automatic: bool) {
         let spaces = || usage.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().ok()?)));
         let taken: BTreeMap<ReplicaId, u64> = spaces().flat_map(|(_, space)| space.replicas.iter().copied()).collect();
         let mut needed: BTreeMap<PoolId, u64> = BTreeMap::new();
@@ -140,10 +154,17 @@ impl StorageMigrationPlan {
         for (pool, bytes) in needed {
             let place = state.pool_location(pool);
             let reported = usage.iter().find(|usage| usage.pool == pool).map(|usage| &usage.space);
+            let occupied = |replica: ReplicaId| taken.get(&replica).copied().unwrap_or_default();
+            let unwritten =
+                |(volume, replica): (&Volume, _)| occupied(volume.authority).saturating_sub(occupied(replica));
+            let reserved: u64 = unfinished_copies(state, pool).map(unwritten).sum();
             let reason = match reported {
-                Some(Ok(space)) if space.free < bytes => {
-                    let (bytes, free) = (bytes >> 20, space.free >> 20);
-                    format!("{bytes} MiB of volumes would go to {place}, which has {free} MiB free")
+                Some(Ok(space)) if space.free.saturating_sub(reserved) < bytes => {
+                    let free = space.free.saturating_sub(reserved);
+                    format!("{} MiB of volumes would go to {place}, which has {} MiB free", bytes >> 20, free >> 20)
+                }
+                Some(Ok(space)) if is_automatic && space.free.saturating_sub(reserved + bytes) <= space.size / 10 => {
+                    NoPool::NoSpace(place).to_string()
                 }
                 Some(Ok(_)) => continue,
                 Some(Err(reason)) => format!("pool {place}, the target of its volumes, cannot be used: {reason}"),
@@ -249,7 +270,7 @@ mod tests {
     }
 
     fn options_with(storage: MigrationStorageMode) -> StorageMigrationOptions {
-        StorageMigrationOptions { storage, pool: None }
+        StorageMigrationOptions { storage, ..StorageMigrationOptions::default() }
     }
 
     /// From n1 to n3.
@@ -296,27 +317,44 @@ mod tests {
         assert!(reason.contains("quick, slow; choose one with --pool"), "{reason}");
     }
 
-    #[test]
-    fn copies_need_free_space() {
+    /// The plan for copying `data`, with 700 MiB, to n3:fast, which has so many of its 10,000 MiB free. Each replica of
+    /// `others` has 500 MiB on n1, and has not begun to arrive.
+    fn plan_copy(free_mib: Option<u64>, others: &[Volume], is_automatic: bool) -> StorageMigrationPlan {
         let mut state = cluster();
         state.volumes.insert(VolumeId(1), volume(&[1], &[1]));
-        let usage = |free: u64| {
-            let space = |free, replicas| Ok(PoolCapacity { size: 1 << 40, free, replicas, ..PoolCapacity::default() });
-            let source = PoolUsage { pool: PoolId(1), space: space(0, vec![(ReplicaId(1), 700 << 20)]) };
-            [source, PoolUsage { pool: PoolId(3), space: space(free, Vec::new()) }]
-        };
-        let planned = |usage: &[PoolUsage]| {
-            let migrations =
-                vec![VolumeMigratingWithVm { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 }];
-            let view = MigrationVolumePlanView { volume: "data".into(), from: None, to: None, copy_bytes: None };
-            let mut plan = StorageMigrationPlan { migrations, disks: vec![view], blockers: Vec::new() };
-            plan.check_space(&state, usage);
-            plan
-        };
-        let fits = planned(&usage(701 << 20));
+        let mut replicas = vec![(ReplicaId(1), 700 << 20)];
+        for other in others {
+            state.volumes.insert(other.id, other.clone());
+            replicas.push((other.authority, 500 << 20));
+        }
+        let space = |free, replicas| Ok(PoolCapacity { size: 10_000 << 20, free, replicas, ..PoolCapacity::default() });
+        let mut usage = vec![PoolUsage { pool: PoolId(1), space: space(0, replicas) }];
+        usage.extend(free_mib.map(|mib| PoolUsage { pool: PoolId(3), space: space(mib << 20, Vec::new()) }));
+
+        let migration = VolumeMigratingWithVm { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 };
+        let view = MigrationVolumePlanView { volume: "data".into(), from: None, to: None, copy_bytes: None };
+        let mut plan = StorageMigrationPlan { migrations: vec![migration], disks: vec![view], blockers: Vec::new() };
+        plan.check_space(&state, &usage, is_automatic);
+        plan
+    }
+
+    #[test]
+    fn copies_need_free_space() {
+        let fits = plan_copy(Some(701), &[], false);
         assert_eq!((fits.disks[0].copy_bytes, fits.blockers.len()), (Some(700 << 20), 0));
-        let full = planned(&usage(699 << 20));
+        let full = plan_copy(Some(699), &[], false);
         assert!(full.blockers[0].what.contains("700 MiB of volumes would go to n3:fast, which has 699 MiB free"));
-        assert!(planned(&[]).blockers[0].what.contains("does not report it"), "nobody answered");
+        assert!(plan_copy(None, &[], false).blockers[0].what.contains("does not report it"), "nobody answered");
+    }
+
+    #[test]
+    fn automatic_copies_leave_a_tenth_free_after_all_running_ones() {
+        assert!(plan_copy(Some(1_701), &[], true).blockers.is_empty());
+        assert_eq!(plan_copy(Some(1_700), &[], true).blockers[0].what, "pool n3:fast would be more than 90 % full");
+
+        let mut arriving = Volume { id: VolumeId(2), name: "logs".into(), ..volume(&[2, 3], &[2]) };
+        arriving.replicas.get_mut(&ReplicaId(3)).expect("it is there").filling = true;
+        assert_eq!(plan_copy(Some(2_200), std::slice::from_ref(&arriving), true).blockers.len(), 1);
+        assert!(plan_copy(Some(2_201), &[arriving], true).blockers.is_empty());
     }
 }

@@ -294,7 +294,8 @@ impl Hosts for DaemonApiService {
 
     async fn balance(&self, request: BalanceVmsRequest) -> Result<LoadBalancePlanView, ApiError> {
         let (state, health) = (self.state().await, self.health().await);
-        let seen = self.observations(&health);
+        let mut seen = self.observations(&health);
+        self.add_storage(&state, &self.pool_reports(&state, &seen).await, &mut seen).await;
         let load = self.measure_cpu(&state, &seen).await;
         let steps: Vec<BalanceStep> =
             Balancer::new(&state, &seen, &load, BalanceMode::Requested).take(BALANCE_MAX).collect();

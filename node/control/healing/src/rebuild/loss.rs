@@ -16,6 +16,8 @@ use crate::Observations;
 const DRAINED_DELAY_MS: u64 = 3_600_000;
 /// The longest wait for the new replica of a rebuild, in milliseconds. Little is lost by choosing another.
 const TARGET_DELAY_MS_MAX: u64 = 60_000;
+/// The longest wait for the new replica to be created, in milliseconds. That takes a sound disk a few syncs.
+const CREATION_MS_MAX: u64 = 60_000;
 
 /// A replica that does not work.
 pub(super) struct ReplicaLoss {
@@ -60,12 +62,17 @@ impl LossDetector<'_> {
 
     /// The reason to give up the new replica of a rebuild, if any.
     pub(super) fn target_failure(&self, volume: &Volume, id: ReplicaId) -> Option<String> {
-        let pool = volume.replicas.get(&id)?.pool;
+        let replica = volume.replicas.get(&id)?;
+        let pool = replica.pool;
         if self.seen.pools.get(&pool).is_some_and(|space| space.free <= space.size / 10) {
             return Some(format!("pool {} is nearly full", self.state.pool_location(pool)));
         }
-        let (why, for_ms) = self.fault(volume, id)?;
-        (for_ms >= self.delay_ms().min(TARGET_DELAY_MS_MAX)).then_some(why)
+        if let Some((why, for_ms)) = self.fault(volume, id) {
+            return (for_ms >= self.delay_ms().min(TARGET_DELAY_MS_MAX)).then_some(why);
+        }
+        let waited_ms = self.seen.now.saturating_sub(replica.degraded_since?);
+        let hangs = !replica.made && waited_ms >= CREATION_MS_MAX;
+        hangs.then(|| format!("pool {} does not respond", self.state.pool_location(pool)))
     }
 
     fn delay_ms(&self) -> u64 {

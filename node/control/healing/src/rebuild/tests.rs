@@ -105,6 +105,63 @@ fn rebuild_moves_on_when_its_target_dies() {
     assert_eq!(cluster.start_rebuilds(), [(data, 4)]);
 }
 
+/// The node cannot create the new replica of the volume's rebuild, until the planner gives that up.
+fn fail_rebuild(cluster: &mut TestCluster, volume: VolumeId, on: u64) {
+    let replica = cluster.replica(volume, on);
+    cluster.apply_by(node(on), VolumeCommand::ReplicaFailed { volume, replica, reason: "I/O error".into() });
+    cluster.seen.now += 60_000;
+    assert_eq!(cluster.start_rebuilds(), []);
+    assert_eq!(cluster.state.rebuild_of(volume), None);
+}
+
+#[test]
+fn rebuild_avoids_the_pool_in_which_it_has_failed() {
+    let (mut cluster, data) = after_loss(4);
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+    fail_rebuild(&mut cluster, data, 3);
+    cluster.seen.now += RETRY_MS;
+
+    let other = cluster.add_volume(&[1, 2]);
+    assert_eq!(cluster.start_rebuilds(), [(data, 4), (other, 4)], "other volumes need not find out again");
+}
+
+#[test]
+fn only_pool_is_tried_less_and_less_often() {
+    let (mut cluster, data) = after_loss(3);
+    for (delay, delay_ms) in [("30 s", RETRY_MS), ("1 min", 2 * RETRY_MS), ("2 min", 4 * RETRY_MS)] {
+        assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+        fail_rebuild(&mut cluster, data, 3);
+        assert_eq!(wait(&cluster, data), format!("the last attempt failed; the next starts in {delay}"));
+        cluster.seen.now += delay_ms;
+    }
+}
+
+#[test]
+fn rebuild_moves_on_when_its_replica_is_never_created() {
+    let (mut cluster, data) = after_loss(4);
+    assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
+    cluster.seen.now += 60_000;
+    assert_eq!(plan(&cluster.state, &cluster.seen).steps[0].1, "pool n3:fast does not respond");
+
+    cluster.start_rebuilds();
+    cluster.seen.now += RETRY_MS;
+    assert_eq!(cluster.start_rebuilds(), [(data, 4)]);
+}
+
+#[test]
+fn replica_follows_an_evacuated_vm_unless_a_user_has_taken_it_away() {
+    let mut cluster = TestCluster::new(4);
+    let left_behind = cluster.add_volume(&[1, 3]);
+    let removed = cluster.add_volume(&[1, 2]);
+    let vm = cluster.run_vm(1, &[left_behind, removed], Protection::Restart);
+    cluster.record_migration(vm, 2, Some("n1 has lost an uplink"), OperationResult::Relocated);
+
+    let replica = cluster.replica(removed, 2);
+    let version = cluster.state.volumes[&removed].version;
+    cluster.apply_as_user(VolumeCommand::RemoveReplica { volume: removed, replica, version });
+    assert_eq!(cluster.start_rebuilds(), [(left_behind, 2)]);
+}
+
 #[test]
 fn cancelled_rebuild_is_not_repeated_at_once() {
     let (mut cluster, data) = after_loss(3);
