@@ -1,12 +1,14 @@
-//! Simulates replica rebuilds under flapping and dying hosts, full pools, storms and users who interfere.
+//! Simulates replica rebuilds under flapping and dying hosts, full and broken pools, storms and users who interfere.
 //!
 //! The real planner ([`pollux_healing::rebuild`]) and the real state machine run against a [`model`] of hosts, pools and
 //! writers. The [`oracle`] judges each entry by the model's truth: safety rules 29 and 30. When the faults stop, every
-//! volume must regain its replicas, and the planner must come to rest.
+//! volume must regain its replicas, and the planner must come to rest. Beside that, each host runs the real tracker
+//! of its [`uplinks`].
 
 mod faults;
 mod model;
 mod oracle;
+mod uplinks;
 
 use clap::ValueEnum;
 use pollux_healing::rebuild::PlannerDefect;
@@ -31,6 +33,8 @@ pub enum HealingNegativeControl {
     NoSuspension,
     /// Any number of copies run at once.
     NoBudget,
+    /// A pool is chosen regardless of the copies that have failed in it.
+    NoFailureMemory,
 }
 
 impl HealingNegativeControl {
@@ -49,6 +53,7 @@ impl HealingNegativeControl {
             Self::NoReservations => PlannerDefect::NoReservations,
             Self::NoSuspension => PlannerDefect::NoSuspension,
             Self::NoBudget => PlannerDefect::NoBudget,
+            Self::NoFailureMemory => PlannerDefect::NoFailureMemory,
         }
     }
 }
@@ -64,6 +69,8 @@ pub enum HealingMilestone {
     Aborted,
     /// No pool could take a replica.
     NoPool,
+    /// A host has reported its uplink as lost.
+    UplinkLost,
 }
 
 /// The kinds of faults.
@@ -77,6 +84,18 @@ pub enum HealingFaultKind {
     Storm,
     /// Other software fills a pool.
     PoolFull,
+    /// A pool's file system is read-only for a while, and its host reports that.
+    PoolReadOnly,
+    /// A pool hangs for a while, and its host does not notice.
+    PoolHung,
+    /// A pool looks sound, and never creates a replica again.
+    PoolRefuses,
+    /// An uplink loses its carrier for at most 1.2 s.
+    CarrierBlip,
+    /// An uplink loses its carrier for longer.
+    CarrierLoss,
+    /// A host boots with a bridge that lacks its uplink.
+    BootWithoutUplink,
     /// A new leader has not heard from anybody yet.
     Election,
     /// A user pauses healing.
@@ -128,6 +147,7 @@ pub fn run(seed: u64, settings: &HealingSimSettings) -> Result<HealingSimOutcome
                 FAULT_SECONDS => world.end_faults()?,
                 _ => {}
             }
+            world.sample_uplinks()?;
             if world.tick()? > 0 && steps > FAULT_SECONDS + RECOVERY_SECONDS {
                 return Err("the planner does not come to rest".to_owned());
             }

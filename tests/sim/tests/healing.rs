@@ -37,3 +37,9 @@ fn detects_rebuilds_beyond_their_limits() {
         assert_detected(&HealingSimSettings { control: Some(control), ..Default::default() }, rule);
     }
 }
+
+#[test]
+fn detects_rebuilds_that_keep_failing_in_the_same_pool() {
+    let control = Some(HealingNegativeControl::NoFailureMemory);
+    assert_detected(&HealingSimSettings { control, ..Default::default() }, "has not regained its replicas");
+}

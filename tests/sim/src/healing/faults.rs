@@ -6,11 +6,11 @@ use pollux_state::{Command, ha_settings::HaRestartOverrides, id::NodeId};
 
 use super::{
     HealingFaultKind,
-    model::{HealingWorld, REBUILD_AFTER_MS},
+    model::{HealingWorld, PoolFault, REBUILD_AFTER_MS},
 };
 
 /// Probability of a fault in each second.
-const FAULT_PERMILLE: u64 = 50;
+const FAULT_PERMILLE: u64 = 80;
 
 impl HealingWorld {
     pub(super) fn inject_fault(&mut self) -> Result<(), String> {
@@ -37,6 +37,18 @@ impl HealingWorld {
                 let ballast =
                     (self.hosts[&node].ballast.0 + self.free(node).saturating_sub(self.rng.below(20)), until + 60_000);
                 self.hosts.entry(node).and_modify(|host| host.ballast = ballast);
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::PoolReadOnly | HealingFaultKind::PoolHung | HealingFaultKind::PoolRefuses => {
+                if !self.break_pool(node, kind, until + REBUILD_AFTER_MS) {
+                    return Ok(());
+                }
+                (Vec::new(), 0)
+            }
+            HealingFaultKind::CarrierBlip | HealingFaultKind::CarrierLoss | HealingFaultKind::BootWithoutUplink => {
+                if !self.break_uplink(node, kind, until) {
+                    return Ok(());
+                }
                 (Vec::new(), 0)
             }
             HealingFaultKind::Election => {
@@ -66,9 +78,23 @@ impl HealingWorld {
         Ok(())
     }
 
+    /// False if the pool is broken already, or if a second one would be broken for good.
+    fn break_pool(&mut self, node: NodeId, kind: HealingFaultKind, until: u64) -> bool {
+        let is_permanent = kind == HealingFaultKind::PoolRefuses;
+        let has_permanent = self.hosts.keys().any(|node| self.has_pool_fault(*node, HealingFaultKind::PoolRefuses));
+        if self.hosts[&node].pool_fault.is_some() || is_permanent && has_permanent {
+            return false;
+        }
+        let fault = PoolFault { kind, since: self.now, until: if is_permanent { u64::MAX } else { until } };
+        self.trace.line(self.now, format_args!("{node}: {fault:?}"));
+        self.hosts.entry(node).and_modify(|host| host.pool_fault = Some(fault));
+        true
+    }
+
     /// Lets every temporary fault expire. An operator confirms that the dead hosts are dead.
     pub(super) fn end_faults(&mut self) -> Result<(), String> {
         self.now += CANCELLED_HOLD_MS;
+        self.repair_uplinks();
         let healing = HaRestartOverrides { paused_until: 0, despite_storm_until: self.now + CANCELLED_HOLD_MS };
         self.append(NodeId(1), Command::SetHealing { healing }).map(drop)
     }

@@ -18,7 +18,10 @@ use pollux_state::{
     volume::{Volume, VolumeHoldPurpose},
 };
 
-use super::{HealingMilestone, HealingNegativeControl, HealingSimOutcome, HealingSimSettings};
+use super::{
+    HealingFaultKind, HealingMilestone, HealingNegativeControl, HealingSimOutcome, HealingSimSettings,
+    uplinks::ModelUplink,
+};
 use crate::{SeededSimRng, address, trace::SimRunTrace};
 
 pub(super) const REBUILD_AFTER_MS: u64 = 30_000;
@@ -32,6 +35,14 @@ pub(super) struct ModelHost {
     pub(super) pool_size: u64,
     /// Other software's data in its pool, and the time at which that is deleted.
     pub(super) ballast: (u64, u64),
+    pub(super) pool_fault: Option<PoolFault>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PoolFault {
+    pub(super) kind: HealingFaultKind,
+    pub(super) since: u64,
+    pub(super) until: u64,
 }
 
 pub(super) struct HealingWorld {
@@ -45,6 +56,7 @@ pub(super) struct HealingWorld {
     entries: u64,
     pub(super) state: ClusterState,
     pub(super) hosts: BTreeMap<NodeId, ModelHost>,
+    pub(super) uplinks: BTreeMap<NodeId, ModelUplink>,
     /// The data that each replica holds.
     pub(super) stored: BTreeMap<ReplicaId, u64>,
     pub(super) outcome: HealingSimOutcome,
@@ -68,6 +80,7 @@ impl HealingWorld {
             entries: 0,
             state,
             hosts,
+            uplinks: BTreeMap::new(),
             stored,
             outcome,
         }
@@ -92,6 +105,7 @@ impl HealingWorld {
             self.append(node, Command::AddPool { name: "fast".into(), path: "/srv/fast".into() })?;
             self.append(founder, Command::SetRack { node, rack: Some(format!("r{}", number % 3)) })?;
             self.hosts.insert(node, ModelHost { pool_size: self.rng.between(60, 200), ..ModelHost::default() });
+            self.uplinks.insert(node, ModelUplink::new(self.now));
         }
         self.append(
             founder,
@@ -120,6 +134,15 @@ impl HealingWorld {
         self.hosts[&node].down.is_none()
     }
 
+    pub(super) fn has_pool_fault(&self, node: NodeId, kind: HealingFaultKind) -> bool {
+        self.hosts[&node].pool_fault.is_some_and(|fault| fault.kind == kind)
+    }
+
+    /// True if the existing replicas on a node can be read and written.
+    pub(super) fn is_serving(&self, node: NodeId) -> bool {
+        self.is_up(node) && self.hosts[&node].pool_fault.is_none_or(|fault| fault.kind == HealingFaultKind::PoolRefuses)
+    }
+
     /// The replicas on a node, each with its volume.
     pub(super) fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&Volume, ReplicaId)> {
         let all = self.state.volumes.values().flat_map(|volume| volume.replicas.iter().map(move |it| (volume, it)));
@@ -136,12 +159,14 @@ impl HealingWorld {
             .saturating_sub(host.ballast.0 + self.replicas_on(node).map(|(_, id)| self.stored(id)).sum::<u64>())
     }
 
-    /// One second. Returns the number of steps that the leader planned. They commit after the writers have acted.
+    /// One second. Returns the number of steps that the leader planned, other than the ever rarer attempts in a pool that
+    /// refuses them. They commit after the writers have acted.
     pub(super) fn tick(&mut self) -> Result<usize, String> {
         for (node, host) in self.hosts.clone() {
             let down = host.down.filter(|(_, until)| self.now < *until);
             let ballast = if self.now < host.ballast.1 { host.ballast } else { (0, 0) };
-            self.hosts.insert(node, ModelHost { down, ballast, ..host });
+            let pool_fault = host.pool_fault.filter(|fault| self.now < fault.until);
+            self.hosts.insert(node, ModelHost { down, ballast, pool_fault, ..host });
             if down.is_some() != self.state.availability.down.contains(&node) {
                 let what = if down.is_some() { NodeOrQuorumChange::Down(node) } else { NodeOrQuorumChange::Up(node) };
                 self.append(NodeId(1), Command::Observed { what })?;
@@ -153,13 +178,22 @@ impl HealingWorld {
             self.outcome.milestones.reach(HealingMilestone::NoPool);
         }
         for volume in Vec::from_iter(self.state.volumes.keys().copied()) {
+            self.report_replicas(volume)?;
             self.run_writer(volume)?;
         }
+        let is_refused = |pool: &PoolId| self.has_pool_fault(NodeId(pool.0), HealingFaultKind::PoolRefuses);
+        let is_futile = |step: &VolumeCommand| {
+            let aborted =
+                self.state.rebuilds().find(|it| matches!(step, VolumeCommand::AbortRebuild { op, .. } if *op == it.op));
+            aborted.is_some_and(|rebuild| is_refused(&self.state.volumes[&rebuild.volume].replicas[&rebuild.to].pool))
+                || matches!(step, VolumeCommand::BeginRebuild { pool, .. } if is_refused(pool))
+        };
+        let useful_steps = plan.steps.iter().filter(|(step, _)| !is_futile(step)).count();
         for (step, _) in &plan.steps {
             self.append(NodeId(1), step.clone())?;
         }
         self.now += 1_000;
-        Ok(plan.steps.len())
+        Ok(useful_steps)
     }
 
     fn observe(&self) -> Observations {
@@ -171,7 +205,17 @@ impl HealingWorld {
                 node,
                 NodeHealth { node, verdict, silent_ms, incarnation: Some(FIRST), log: RaftLogHealth::Well },
             );
-            if host.down.is_none() {
+            if host.down.is_some() {
+                continue;
+            }
+            if self.has_pool_fault(node, HealingFaultKind::PoolHung) {
+                let behind =
+                    self.replicas_on(node).filter(|(volume, id)| volume.replicas[id].made && !volume.set.contains(id));
+                seen.stalled.extend(behind.map(|(_, id)| id));
+            }
+            if let Some(fault) = host.pool_fault.filter(|fault| fault.kind == HealingFaultKind::PoolReadOnly) {
+                seen.failed_pools.insert(PoolId(node.0), self.now - fault.since.max(self.elected));
+            } else {
                 let (size, free) = (host.pool_size * GIB, self.free(node) * GIB);
                 let replicas = self.replicas_on(node).map(|(_, id)| (id, self.stored(id) * GIB)).collect();
                 seen.pools.insert(
@@ -183,7 +227,25 @@ impl HealingWorld {
         seen
     }
 
-    /// The volume's writer drops the replicas that are down, and copies one GiB to each that lacks data.
+    /// The nodes create the volume's replicas, and report those that fail or recover.
+    fn report_replicas(&mut self, volume: VolumeId) -> Result<(), String> {
+        for (replica, known) in self.state.volumes[&volume].replicas.clone() {
+            let node = NodeId(known.pool.0);
+            if !self.is_up(node) || self.has_pool_fault(node, HealingFaultKind::PoolHung) {
+                continue;
+            }
+            let is_refused = !known.made && self.has_pool_fault(node, HealingFaultKind::PoolRefuses);
+            let fails = is_refused || !self.is_serving(node);
+            if fails && known.failed.is_none() {
+                self.append(node, VolumeCommand::ReplicaFailed { volume, replica, reason: "I/O error".into() })?;
+            } else if !fails && !known.is_healthy() {
+                self.append(node, VolumeCommand::ReplicaMade { volume, replica })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The volume's writer drops the replicas that do not respond, and copies one GiB to each that lacks data.
     fn run_writer(&mut self, id: VolumeId) -> Result<(), String> {
         let volume = self.state.volumes[&id].clone();
         let (generation, version) = (volume.generation, volume.version);
@@ -197,18 +259,17 @@ impl HealingWorld {
             };
             return self.state.idle_volume_maintainer(&volume).map_or(Ok(()), |node| self.append(node, hold).map(drop));
         };
-        if !volume.set.iter().any(|it| self.is_up(node_of(it))) {
+        if !volume.set.iter().any(|it| self.is_serving(node_of(it))) {
             return Ok(());
         }
         for (&replica, it) in &volume.replicas {
             let node = node_of(&replica);
-            let (by, step) = match (volume.set.contains(&replica), self.is_up(node)) {
+            let (by, step) = match (volume.set.contains(&replica), self.is_serving(node)) {
                 (true, false) => (
                     writer,
                     VolumeCommand::LeaveSet { volume: id, replica, generation, version, why: "no response".into() },
                 ),
-                (false, true) if !it.made => (node, VolumeCommand::ReplicaMade { volume: id, replica }),
-                (false, true) if self.free(node) == 0 => continue,
+                (false, true) if !it.made || self.free(node) == 0 => continue,
                 (false, true) if self.stored(replica) < gib(&volume) => {
                     *self.stored.entry(replica).or_default() += 1;
                     continue;

@@ -10,7 +10,7 @@ use pollux_state::{
 };
 
 use super::{
-    HealingMilestone,
+    HealingFaultKind, HealingMilestone,
     model::{HealingWorld, REBUILD_AFTER_MS, gib},
 };
 
@@ -65,7 +65,12 @@ impl HealingWorld {
         let is_due = lost.is_none_or(|host| host.down.is_none_or(|(since, _)| self.now - since >= REBUILD_AFTER_MS));
         ensure(is_due, volume, "a rebuild began before the delay had passed")?;
         ensure(self.stays_below_mark(to, 0), volume, "a rebuild will fill a pool beyond its warning mark")?;
-        let has_source = |it: &Volume| it.set.iter().any(|id| self.is_up(node_of(it, *id)));
+        ensure(
+            !self.has_pool_fault(to, HealingFaultKind::PoolReadOnly),
+            volume,
+            "a rebuild began in a read-only pool",
+        )?;
+        let has_source = |it: &Volume| it.set.iter().any(|id| self.is_serving(node_of(it, *id)));
         let copies = self.replicas_on(to).filter(|(it, id)| it.replicas[id].filling && has_source(it)).count();
         ensure(copies <= COPIES_PER_NODE_MAX, volume, "a node receives too many copies at once")
     }
@@ -76,13 +81,17 @@ impl HealingWorld {
         self.free(node).saturating_sub(unwritten + more) * 10 > self.hosts[&node].pool_size
     }
 
-    /// Each volume that has survived has all its replicas again, unless no host has room for another.
+    /// Each volume that has survived has all its replicas again, unless no sound pool has room for another.
     pub(super) fn check_recovered(&self) -> Result<(), String> {
         self.state.volumes.values().try_for_each(|volume| {
             let nodes: BTreeSet<NodeId> =
                 volume.set.iter().map(|id| node_of(volume, *id)).filter(|it| self.is_up(*it)).collect();
-            let is_spare =
-                |node: &NodeId| self.is_up(*node) && !nodes.contains(node) && self.stays_below_mark(*node, gib(volume));
+            let is_spare = |node: &NodeId| {
+                self.is_up(*node)
+                    && self.hosts[node].pool_fault.is_none()
+                    && !nodes.contains(node)
+                    && self.stays_below_mark(*node, gib(volume))
+            };
             let is_done = nodes.len() >= self.state.wanted_replicas(volume) || !self.hosts.keys().any(is_spare);
             ensure(nodes.is_empty() || is_done, volume, "it has not regained its replicas")
         })
