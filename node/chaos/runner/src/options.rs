@@ -19,6 +19,7 @@ use crate::{
         operator_job::ChaosOperatorJobKind,
         scenario_file::{ScenarioFile, ScenarioParseError},
         schedule::{FaultSchedule, ScenarioPlayback, find_incompatibility},
+        site_fault::SiteFault,
         targeting::kind_of,
     },
 };
@@ -42,8 +43,8 @@ pub struct ChaosRunOptions {
     /// Stop at the first broken rule, instead of continuing with the remaining faults; needs --lab.
     #[arg(long, requires = "lab", conflicts_with_all = ["via", "accept", "without", "dry_run"])]
     pub fail_fast: bool,
-    /// Give the lab six nodes in three racks, with two links, and add hardware failures to the random faults: uplink,
-    /// link, pool-lost, rack and dead; needs --lab.
+    /// Give the lab six nodes in three racks, with two links, and add failures of uplinks, links, pools, racks and
+    /// hosts to the random faults; needs --lab.
     #[arg(long, requires = "lab")]
     pub self_healing: bool,
     /// Comma-separated `ssh` hosts of the cluster's nodes. Without this option: the local node, which is then excluded
@@ -127,6 +128,7 @@ impl ChaosRunOptions {
         // A random run checks all that this machine allows; a scenario gets what it asks for.
         let snapshots = needs_snapshots || (self.scenario.is_none() && pool_directories::can_mount_xfs());
         let self_healing = self.self_healing || file.faults.iter().any(|entry| entry.site.is_some());
+        let breaks_pools = file.faults.iter().any(|entry| matches!(entry.site, Some(SiteFault::PoolBroken(_))));
         let config = TestbedConfig {
             program,
             guest,
@@ -136,7 +138,7 @@ impl ChaosRunOptions {
             pools_dir: POOLS_DIR.into(),
             busy: false,
             vms: crate::lab::guest_definitions::PROTECTED_GUESTS,
-            snapshots,
+            snapshots: snapshots || breaks_pools,
             hardware: Vec::new(),
         };
         let (nodes, vms) = nodes_and_vms(&config);

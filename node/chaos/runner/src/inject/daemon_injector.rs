@@ -61,6 +61,8 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
             | Fault::Pause { with_guests: true, .. }
             | Fault::Restart { .. }
             | Fault::Unplug { .. }
+            | Fault::UplinkBlip { .. }
+            | Fault::PoolBroken { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
             | Fault::Dead { .. } => self.lab.end(fault),
@@ -96,6 +98,8 @@ impl FaultInjectionApiClient<'_> {
             | Fault::Internal { .. }
             | Fault::Restart { .. }
             | Fault::Unplug { .. }
+            | Fault::UplinkBlip { .. }
+            | Fault::PoolBroken { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
             | Fault::Dead { .. } => true,
@@ -132,6 +136,8 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         Fault::Pause { with_guests: true, .. }
         | Fault::Restart { .. }
         | Fault::Unplug { .. }
+        | Fault::UplinkBlip { .. }
+        | Fault::PoolBroken { .. }
         | Fault::PoolLost { .. }
         | Fault::Rack { .. }
         | Fault::Dead { .. } => return None,

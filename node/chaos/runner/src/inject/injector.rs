@@ -6,8 +6,8 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_api::ApiError;
-use pollux_lab::{LabDaemonState, LabError};
+use pollux_api::{ApiError, ProblemCode};
+use pollux_lab::{LabDaemonState, LabError, LabPort};
 use pollux_state::chaos::FaultKind;
 use pollux_wire::rpc_error_codes::error_chain;
 
@@ -16,6 +16,7 @@ use crate::{
     lab::{
         guest_definitions::{GUESTS, node},
         lab_setup::RunningLabTestbed,
+        pool_defects::NodePools,
     },
     observe::qemu_processes,
     scenario::fault::Fault,
@@ -46,6 +47,12 @@ pub enum FaultInjectionError {
     NoEffect,
     #[error("the daemon of {0} did not pause")]
     NotPaused(String),
+    #[error("the daemon of {0} is not running")]
+    DaemonNotRunning(String),
+    #[error("{0:#}")]
+    Pools(anyhow::Error),
+    #[error("a short loss of carrier counts as a failure: {0}")]
+    Overreaction(String),
     #[error("{0} is not running")]
     VmNotRunning(&'static str),
     #[error("{0} has no QEMU there")]
@@ -90,6 +97,12 @@ impl ChaosFaultInjector for LabInjector<'_> {
                 Ok(parallel_map(nodes.into_iter(), |it| lab.kill(&node(it))).into_iter().collect::<Result<(), _>>()?)
             }
             Fault::Unplug { node: number, port, .. } => Ok(lab.set_plugged(&node(number), port, false).map(drop)?),
+            Fault::UplinkBlip { node: number } => {
+                Ok(lab.set_plugged(&node(number), LabPort::Uplink, false).map(drop)?)
+            }
+            Fault::PoolBroken { node: number, defect, .. } => {
+                self.pools_of(&node(number))?.inflict(defect).map_err(FaultInjectionError::Pools)
+            }
             Fault::PoolLost { node: number } => Ok(self.testbed.disks.wipe(&node(number))?),
             Fault::Pause { node: number, with_guests, .. } => {
                 lab.pause(&node(number), with_guests)?;
@@ -112,6 +125,13 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::Cut { .. } => lab.heal(None).map(drop),
             Fault::Rack { nodes, .. } => nodes.into_iter().try_for_each(|it| lab.launch(&node(it))),
             Fault::Unplug { node: number, port, .. } => lab.set_plugged(&node(number), port, true).map(drop),
+            Fault::UplinkBlip { node: number } => {
+                lab.set_plugged(&node(number), LabPort::Uplink, true)?;
+                return self.check_no_uplink_is_lost();
+            }
+            Fault::PoolBroken { node: number, defect, .. } => {
+                return self.pools_of(&node(number))?.repair(defect).map_err(FaultInjectionError::Pools);
+            }
             Fault::KillVm { .. } | Fault::Internal { .. } | Fault::PoolLost { .. } | Fault::Dead { .. } => Ok(()),
             Fault::Restart { node: number } => lab.restart(&node(number)),
         };
@@ -124,6 +144,25 @@ impl ChaosFaultInjector for LabInjector<'_> {
 }
 
 impl LabInjector<'_> {
+    fn pools_of(&self, name: &str) -> Result<NodePools<'_>, FaultInjectionError> {
+        let status = self.testbed.lab.status()?.nodes.into_iter().find(|node| node.name == name);
+        let Some(LabDaemonState::Running { pid }) = status.map(|node| node.daemon) else {
+            return Err(FaultInjectionError::DaemonNotRunning(name.to_owned()));
+        };
+        Ok(NodePools { directories: &self.testbed.disks, node: name.to_owned(), daemon: pid })
+    }
+
+    /// A lost uplink stays a problem for half a minute, so it cannot be missed.
+    fn check_no_uplink_is_lost(&self) -> Result<(), FaultInjectionError> {
+        // The wait for recovery reports a cluster that does not answer.
+        let Ok(inventory) = self.testbed.nodes.inventory() else { return Ok(()) };
+        let mut problems = inventory.clusters.iter().flat_map(|cluster| &cluster.problems);
+        match problems.find(|problem| problem.code == ProblemCode::UplinkLost) {
+            Some(problem) => Err(FaultInjectionError::Overreaction(problem.what.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn check_paused(&self, name: &str) -> Result<(), FaultInjectionError> {
         let nodes = self.testbed.lab.status()?.nodes;
         let is_paused = |daemon| matches!(daemon, LabDaemonState::Paused { .. });

@@ -108,7 +108,7 @@ impl RunningLabTestbed {
     /// Something cannot be created or does not come up, or the run is interrupted.
     pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &ChaosRunCancellationFlag) -> Result<Self> {
         let guests = guests(config.vms);
-        let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots)?;
+        let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots, config.self_healing)?;
         let lab = TempLab::up(&config.program, config.nodes, 1 + u8::from(config.self_healing))?;
         let fdb = FdbMonitor::start(&lab.switch_namespace()).context("cannot start `bridge`; install iproute2")?;
         let hosts: Result<Vec<_>, _> = (1..=config.nodes).map(|number| lab.host(&node(number))).collect();

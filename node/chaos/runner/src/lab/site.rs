@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use crate::{
     cluster_status::inventory::{ClusterInventory, POOLS, to_args},
-    lab::lab_setup::RunningLabTestbed,
+    lab::{guest_definitions, lab_setup::RunningLabTestbed},
 };
 
 /// Two nodes in each rack. The loss of more than a third of the nodes would suspend healing.
@@ -50,9 +50,11 @@ impl RunningLabTestbed {
         }
         let rack = inventory.nodes().iter().find(|it| it.name == node).and_then(|it| it.rack.as_deref());
         self.remove_dead_node(node)?;
+        // A daemon sees only the mounts that exist when it starts.
+        let number = u8::try_from(self.lab.status()?.nodes.len() + 1)?;
+        self.disks.add_node(&guest_definitions::node(number))?;
         let new = self.lab.add_node()?;
         self.run_checked(0, &to_args(&["node", "set", &new, "--rack", rack.context("the dead node has no rack")?]))?;
-        self.disks.add_node(&new)?;
         self.nodes.add(self.lab.host(&new)?);
         self.add_pools(self.nodes.hosts().len() - 1)
     }

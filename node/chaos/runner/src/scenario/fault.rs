@@ -7,8 +7,11 @@ use pollux_state::chaos::FaultKind;
 
 use crate::{
     lab::guest_definitions::{GUESTS, node},
-    scenario::site_fault::SiteFault,
+    scenario::site_fault::{PoolDefect, SiteFault},
 };
+
+/// Duration of [`Fault::UplinkBlip`]. Pulling and plugging the cable add to it.
+const BLIP_DURATION: Duration = Duration::from_secs(1);
 
 /// A fault to inject into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +71,20 @@ pub enum Fault {
         /// Its duration.
         duration: Duration,
     },
+    /// A host's uplink loses its carrier for a moment.
+    UplinkBlip {
+        /// The host.
+        node: u8,
+    },
+    /// A host's pools are broken for a while.
+    PoolBroken {
+        /// The host.
+        node: u8,
+        /// The way in which they are.
+        defect: PoolDefect,
+        /// Its duration.
+        duration: Duration,
+    },
     /// The data of a host's pools is destroyed.
     PoolLost {
         /// The host.
@@ -108,8 +125,8 @@ impl Fault {
             Self::KillVm { .. } => FaultKind::KillVm,
             Self::Internal { kind, .. } => *kind,
             Self::Restart { .. } => FaultKind::Restart,
-            Self::Unplug { .. } => SiteFault::Link.nearest_kind(),
-            Self::PoolLost { .. } => SiteFault::PoolLost.nearest_kind(),
+            Self::Unplug { .. } | Self::UplinkBlip { .. } => SiteFault::Link.nearest_kind(),
+            Self::PoolLost { .. } | Self::PoolBroken { .. } => SiteFault::PoolLost.nearest_kind(),
             Self::Rack { .. } | Self::Dead { .. } => SiteFault::Dead.nearest_kind(),
         }
     }
@@ -124,6 +141,8 @@ impl Fault {
             Self::Internal { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
             Self::Unplug { port: LabPort::Uplink, .. } => SiteFault::Uplink.name(),
             Self::Unplug { .. } => SiteFault::Link.name(),
+            Self::UplinkBlip { .. } => SiteFault::UplinkBlip.name(),
+            Self::PoolBroken { defect, .. } => SiteFault::PoolBroken(defect).name(),
             Self::PoolLost { .. } => SiteFault::PoolLost.name(),
             Self::Rack { .. } => SiteFault::Rack.name(),
             Self::Dead { .. } => SiteFault::Dead.name(),
@@ -145,7 +164,9 @@ impl Fault {
             | Self::Cut { duration, .. }
             | Self::Unplug { duration, .. }
             | Self::Rack { duration, .. }
+            | Self::PoolBroken { duration, .. }
             | Self::Internal { duration, .. } => *duration,
+            Self::UplinkBlip { .. } => BLIP_DURATION,
             Self::KillVm { .. } | Self::Restart { .. } | Self::PoolLost { .. } | Self::Dead { .. } => Duration::ZERO,
         }
     }
@@ -176,6 +197,8 @@ impl Fault {
             }
             Self::KillVm { .. } | Self::Rack { .. } => self,
             Self::Unplug { port, duration, .. } => Self::Unplug { node: number, port, duration },
+            Self::UplinkBlip { .. } => Self::UplinkBlip { node: number },
+            Self::PoolBroken { defect, duration, .. } => Self::PoolBroken { node: number, defect, duration },
             Self::PoolLost { .. } => Self::PoolLost { node: number },
             Self::Dead { .. } => Self::Dead { node: number },
             Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
@@ -190,13 +213,17 @@ impl Fault {
         match self {
             Self::Kill { node: of, duration }
             | Self::Pause { node: of, duration, .. }
+            | Self::PoolBroken { node: of, duration, .. }
             | Self::Internal { node: of, duration, .. } => {
                 format!("{kind} {} {}s", node(*of), duration.as_secs())
             }
             Self::Cut { cable, duration } => format!("{kind} {cable} {}s", duration.as_secs()),
             Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
-            Self::Restart { node: of } | Self::PoolLost { node: of } | Self::Dead { node: of } => {
+            Self::Restart { node: of }
+            | Self::UplinkBlip { node: of }
+            | Self::PoolLost { node: of }
+            | Self::Dead { node: of } => {
                 format!("{kind} {}", node(*of))
             }
             Self::Unplug { node: of, port, duration } => {
@@ -221,6 +248,8 @@ impl Fault {
             | Self::Pause { node, .. }
             | Self::Restart { node }
             | Self::Unplug { node, .. }
+            | Self::UplinkBlip { node }
+            | Self::PoolBroken { node, .. }
             | Self::PoolLost { node }
             | Self::Dead { node }
             | Self::Internal { node, .. } => is(node),

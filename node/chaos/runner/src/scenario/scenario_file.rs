@@ -126,7 +126,7 @@ impl ScenarioFaultEntry {
     /// True if it takes a duration. The others are instantaneous or permanent.
     #[must_use]
     pub fn lasts(&self) -> bool {
-        self.site.map_or(self.fault.one_shot_ms_max().is_none(), |site| !site.is_permanent())
+        self.site.map_or(self.fault.one_shot_ms_max().is_none(), SiteFault::has_duration)
     }
 
     /// The record of its round, before anything is known of the outcome.

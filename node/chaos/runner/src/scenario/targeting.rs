@@ -90,6 +90,8 @@ fn site_fault(
             port: if round.is_multiple_of(2) { LabPort::Link0 } else { LabPort::Link1 },
             duration,
         },
+        SiteFault::UplinkBlip => Fault::UplinkBlip { node },
+        SiteFault::PoolBroken(defect) => Fault::PoolBroken { node, defect, duration },
         SiteFault::PoolLost => Fault::PoolLost { node },
         SiteFault::Dead => Fault::Dead { node },
         SiteFault::Rack => {
