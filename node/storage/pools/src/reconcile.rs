@@ -16,7 +16,8 @@ use pollux_volume::LocalReplicaOpenParams;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, pool_health::PoolHealthError, replica_name,
+    NodeStorage, PoolOpenError, ReplicaCloneError, local_pools::MARKER, parse_replica_name,
+    pool_health::PoolHealthError, replica_name,
 };
 
 /// Delay before a failed step is repeated, in milliseconds.
@@ -324,8 +325,11 @@ fn create(location: &LocalReplicaOpenParams, size: u64) -> Result<(), PoolOperat
 /// Extends a replica to the size of its volume. Never creates a missing one: an empty replica would pass for a complete
 /// one.
 fn grow(location: &LocalReplicaOpenParams, size: u64) -> Result<(), PoolOperationError> {
-    let missing = || PoolOperationError::Missing(location.name.clone(), location.pool.path().to_owned());
-    let found = location.pool.find(&location.name).ok_or_else(missing)?;
+    let Some(found) = location.pool.find(&location.name) else {
+        // On a file system that has failed, every replica seems to be gone.
+        location.pool.check_file_system(MARKER)?;
+        return Err(PoolOperationError::Missing(location.name.clone(), location.pool.path().to_owned()));
+    };
     if let Some(reason) = &found.failed {
         return Err(PoolOperationError::Failed(reason.clone()));
     }
