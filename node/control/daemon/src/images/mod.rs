@@ -63,7 +63,7 @@ impl Images for DaemonApiService {
         let annotations = annotations_from_api(&[], &request.notes, request.managed_by);
         commands.push(ImageCommand::AddImage { name: request.name.clone(), volumes, vm, annotations }.into());
         dry_run_commands(&self.0, &state, &commands)?;
-        self.resync_replicas(&ids).await?;
+        Box::pin(self.resync_replicas(&ids)).await?;
         for command in commands {
             self.propose(command).await?;
         }
