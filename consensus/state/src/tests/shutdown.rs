@@ -104,7 +104,7 @@ fn lockstep_guest_shuts_down_only_if_both_its_hosts_exit() {
 
 #[test]
 fn older_cluster_has_no_shutdown_entries() {
-    let mut cluster = ClusterStateFixture::with_web_running();
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.state.level = 7;
     let stopped = release(1, FIRST_RUN, VmStopCause::Shutdown);
     for command in [ANNOUNCE_EXIT, END_QUORUM, Command::ShutDownCluster {}, stopped] {
