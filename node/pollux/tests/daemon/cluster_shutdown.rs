@@ -101,7 +101,6 @@ fn guest_shuts_down_with_the_only_host_of_its_disk() {
 
     cluster.stop("n2");
     assert_eq!(cluster.powered_off(), ["db"]);
-    cluster.retry("vm show db");
     cluster.run("vm start db").failed(4, &["needs a disk on n2"]);
 
     cluster.start("n2");

@@ -157,11 +157,13 @@ async fn shut_down_guests(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, pa
 /// Logs each guest that is about to lose its power.
 fn report_guests_left(daemon: &DaemonContext, vms: &VmActorRegistry) {
     let left = vms.guests_left();
-    if left.is_empty() {
-        return tracing::info!("the guests are off");
+    let state = daemon.applied();
+    if state.vms_owned_by(daemon.identity.node()).any(|vm| vm.has_synced_secondary()) {
+        tracing::info!("lockstep guests are still running here; their secondaries take over if there is a quorum");
+    } else if left.is_empty() {
+        tracing::info!("the guests are off");
     }
 
-    let state = daemon.applied();
     for (id, activity) in left {
         let vm = state.vms.get(&id).map(|vm| vm.spec.name.as_str());
         tracing::warn!(vm, %activity, "the guest did not shut down in time; killing it");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{ApiError, ClusterShutdownView, ErrorCode, Subjects};
+use pollux_api::{ClusterShutdownView, Subjects};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -15,9 +15,9 @@ use crate::{
 };
 
 pub(crate) const HELP: &str = "Examples:
-  pollux cluster shutdown                      # then power off the hosts, in any order
-  pollux cluster shutdown --yes --timeout 2m   # in a script
-  pollux cluster start                         # if the hosts stay up after all
+  pollux cluster shutdown                     # then power off the hosts
+  pollux cluster shutdown --yes --timeout 2m  # in a script
+  pollux cluster start                        # if the hosts stay up after all
 
 The hosts and their daemons keep running. The VMs start again, by priority, once all hosts have restarted, or five minutes after half
 of them have.";
@@ -88,7 +88,7 @@ async fn wait_for_guests(
             let todo = "the shutdown continues. Shut these guests down from inside, or power off their hosts anyway. To \
                         start the other VMs again: `pollux cluster start`";
             let subjects = Subjects { vms: view.running, ..Subjects::default() };
-            Err(ApiError::new(ErrorCode::Timeout, message).about(subjects).todo(todo).into())
+            Err(CliError { subjects: Box::new(subjects), ..CliError::new(CliExit::TimedOut, message).todo(todo) })
         }
     }
 }
