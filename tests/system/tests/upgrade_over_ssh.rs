@@ -223,6 +223,6 @@ fn upgrade_that_would_stop_a_vm_is_refused_before_it_begins() {
     let accepted = hosts.upgrade(&["--reboot", "--interrupt", "web", "--dry-run"]);
     assert!(accepted.code == Some(0) && accepted.output.contains("volume data is in sync on n3 only"), "{accepted:?}");
 
-    let _: Vm = cluster.run("n1", "vm place web --node n2").json();
+    let _: Vm = cluster.run("n1", "vm place web --only-on n2").json();
     assert_refused(&["--drain"], "n2 cannot be drained: VM web");
 }
