@@ -268,6 +268,11 @@ impl StateMachineProptestDriver {
             8 => Command::ReportUplinks { lost: ["lan0".into()].into(), present: ["lan0".into()].into() },
             9 if action.one_in(2) => Command::BeginBalance {},
             9 => Command::EndBalance { op },
+            10 if action.one_in(10) => {
+                // It is refused only if it comes from a node outside the cluster.
+                by = NodeId(99);
+                Command::ShutDownCluster {}
+            }
             10 if action.one_in(2) => self.shutdown_command(by, action),
             10 => add_webhook(&name),
             11 => NotifyCommand::RemoveChannel { name }.into(),
