@@ -45,6 +45,7 @@ mod restores;
 mod scope_enforcement;
 mod settings;
 mod shutdown;
+mod shutdown_reasons;
 mod sign_in;
 mod storage_migrations;
 mod takeover_disk_rewinds;
