@@ -52,13 +52,14 @@ impl TestCluster {
         for (number, node) in (1..).zip(&cluster.nodes) {
             cluster.hooks(node).set_apply_delay(usual_apply_delay(number)).expect("its directory is writable");
         }
-        if nodes >= 3 {
+        if matches!(nodes, 3 | 4) {
             cluster.elect("n3");
         }
         cluster
     }
 
-    /// Makes a voter the leader, and waits until all nodes follow it.
+    /// Makes one of three voters the leader, and waits until all nodes follow it. Only the old leader grants its vote at
+    /// once, so five would not do.
     ///
     /// # Panics
     /// On timeout.

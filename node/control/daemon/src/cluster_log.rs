@@ -69,15 +69,17 @@ async fn replay_proposal(log: Consensus, mut proposal: Proposal) {
 /// Test hook: applies entries late, and starts elections, as a test asks. Returns at once in a release build.
 pub(crate) async fn follow_test_hooks(log: &Consensus, state_dir: &Path) {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    /// A lost election deposes the leader, too. Its successor grants no vote until it has led for a lease.
+    const CAMPAIGN_INTERVAL: Duration = Duration::from_secs(4);
 
+    let mut next_campaign = Instant::now();
     let Some(hooks) = ConsensusHooks::of(state_dir) else { return };
     loop {
         log.delay_applying(hooks.apply_delay());
         let follows_another = log.leader().borrow().is_some_and(|leader| leader != log.node());
-        if follows_another && hooks.take_campaign_request() {
+        if follows_another && Instant::now() >= next_campaign && hooks.take_campaign_request() {
             log.campaign().await;
-            // The request may be repeated before this node has learnt that it won.
-            tokio::time::sleep(5 * POLL_INTERVAL).await;
+            next_campaign = Instant::now() + CAMPAIGN_INTERVAL;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

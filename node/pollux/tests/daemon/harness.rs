@@ -61,25 +61,28 @@ impl TestCluster {
 
     /// The same, with daemons that give their guests this much time to shut down.
     pub(crate) fn with_stop_guests(count: u8, stop_guests: Duration) -> Self {
-        let cluster = Self::form(count, stop_guests);
+        let mut cluster = Self::bootstrap_with("n1", stop_guests);
+        cluster.grow_to(count.min(3));
         if count >= 3 {
             cluster.elect("n3");
         }
+        cluster.grow_to(count);
+        cluster.wait_healthy();
         cluster
     }
 
     /// Starts a healthy cluster for a test about the leader.
     pub(crate) fn led_by_n1(count: u8) -> Self {
-        Self::form(count, Duration::ZERO)
-    }
-
-    fn form(count: u8, stop_guests: Duration) -> Self {
-        let mut cluster = Self::bootstrap_with("n1", stop_guests);
-        for number in 2..=count {
-            cluster.admit(&format!("n{number}"), &[]);
-        }
+        let mut cluster = Self::bootstrap("n1");
+        cluster.grow_to(count);
         cluster.wait_healthy();
         cluster
+    }
+
+    fn grow_to(&mut self, count: u8) {
+        for number in self.nodes.len() + 1..=count.into() {
+            self.admit(&format!("n{number}"), &[]);
+        }
     }
 
     /// Starts a single-node cluster. The name is a letter followed by the node's number.
@@ -104,7 +107,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Makes a voter the leader.
+    /// Makes one of three voters the leader. Only the old leader grants its vote at once, so five would not do.
     fn elect(&self, name: &str) {
         self.wait_json("cluster status", |status| status["may_lose"].as_u64() > Some(0));
         let leader = || {
@@ -114,7 +117,6 @@ impl TestCluster {
         wait_until("the election", leader, |leader| leader == name);
         // A request that is left would start an election later in the test.
         let _ = self.hooks(name).take_campaign_request();
-        self.wait_healthy();
     }
 
     fn hooks(&self, name: &str) -> ConsensusHooks {
