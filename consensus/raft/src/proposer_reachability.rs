@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use pollux_state::{Command, Proposal, VmCommand, id::NodeId};
+use pollux_state::{Command, Proposal, VmCommand, VolumeCommand, id::NodeId};
 use tokio::time::timeout;
 
 use crate::{
@@ -22,11 +22,13 @@ use crate::{
 /// heartbeats, and less than the 350 ms that pass at least between a link's failure and the takeover that it causes.
 const REPLY_AGE_MAX: Duration = Duration::from_millis(250);
 
-/// True if the entry decides which copy of a running guest continues, so that the other gives up.
+/// True if the entry can decide which copy of a running guest continues, so that the other gives up.
 fn chooses_between_copies(command: &Command) -> bool {
     matches!(
         command,
         Command::Vm(VmCommand::TakeOver { .. } | VmCommand::EndPair { .. } | VmCommand::Switchover { .. })
+            // A pair ends with the eviction of its secondary's replica.
+            | Command::Volume(VolumeCommand::LeaveSet { .. })
     )
 }
 
