@@ -57,6 +57,18 @@ pub(crate) enum RpcRetryPolicy {
     Never,
 }
 
+/// How current the receiver's cluster state must be. The sender may have seen entries that the receiver has not applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequiredState {
+    /// Any will do: the RPC reads only this node's own data, or names the log index that it needs.
+    Local,
+    /// The receiver tries to catch up. Without a quorum it goes on, since the log refuses any change that rests on an
+    /// outdated state.
+    Recent,
+    /// The RPC fails unless the receiver has caught up, since it acts on the state without asking the log.
+    Confirmed,
+}
+
 /// An RPC with its response type.
 pub(crate) trait RpcMethod {
     type Response: Serialize + DeserializeOwned;
@@ -66,7 +78,7 @@ pub(crate) trait RpcMethod {
 
 /// Declares the RPCs. `as "Name"` keeps the name that released daemons use on the wire.
 macro_rules! rpcs {
-    ($($(#[$what:meta])* $name:ident $(as $wire:literal)? $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident;)*) => {
+    ($($(#[$what:meta])* $name:ident $(as $wire:literal)? $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident, $state:ident;)*) => {
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum RpcRequest { $($(#[$what])* $(#[serde(rename = $wire)])? $name $(($($type),+))?,)* }
 
@@ -74,6 +86,11 @@ macro_rules! rpcs {
             /// Its timeout in milliseconds, and its retry policy.
             pub(crate) fn policy(&self) -> (u64, RpcRetryPolicy) {
                 match self { $(Self::$name { .. } => ($ms_max, RpcRetryPolicy::$repeat),)* }
+            }
+
+            /// The cluster state that its handler needs.
+            pub(crate) fn required_state(&self) -> RequiredState {
+                match self { $(Self::$name { .. } => RequiredState::$state,)* }
             }
         }
 
@@ -97,106 +114,85 @@ macro_rules! rpcs {
 
 rpcs! {
     /// The runtime status of a VM.
-    VmStatus as "Doing"(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again;
+    VmStatus as "Doing"(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again, Local;
     /// The same for several VMs, in their order.
-    VmStatuses(vms: Vec<VmId>) -> Vec<VmRuntimeStatus>, RPC_MS_MAX, Again;
+    VmStatuses(vms: Vec<VmId>) -> Vec<VmRuntimeStatus>, RPC_MS_MAX, Again, Local;
     /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.
-    ConsoleLog as "Log"(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
+    ConsoleLog as "Log"(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again, Local;
     /// Counts of rejected requests.
-    RejectedRequests as "Refused" -> RejectionCounts, RPC_MS_MAX, Again;
+    RejectedRequests as "Refused" -> RejectionCounts, RPC_MS_MAX, Again, Local;
     /// Blockers for running such a VM now.
-    CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again;
+    CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again, Local;
     /// Samples a VM and the link to `to`, for a migration forecast.
-    Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again;
+    Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Capacity and usage of the node's pools.
-    Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again;
+    Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again, Local;
     /// The state of a volume that the node uses.
-    Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again;
+    Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again, Local;
     /// The same for several volumes, in their order.
-    Volumes(volumes: Vec<VolumeId>) -> Vec<Option<LiveVolumeStatus>>, RPC_MS_MAX, Again;
+    Volumes(volumes: Vec<VolumeId>) -> Vec<Option<LiveVolumeStatus>>, RPC_MS_MAX, Again, Local;
     /// Adds a directory as a pool, under the proposal ID `op`. Returns the pool and the log index of the change.
-    AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again;
+    AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again, Recent;
     /// Starts verification `op` of a volume's replicas, optionally repairing differences.
-    Verify(op: OpId, volume: VolumeId, repair: bool) -> Result<VerificationView, ApiError>, RPC_MS_MAX, Again;
+    Verify(op: OpId, volume: VolumeId, repair: bool) -> Result<VerificationView, ApiError>, RPC_MS_MAX, Again, Recent;
     /// The progress of a verification.
-    Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again;
+    Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again, Local;
     /// The results of the node's replica comparisons.
-    ComparisonResults as "Compared" -> Vec<(VolumeId, ReplicaComparisonSummary)>, RPC_MS_MAX, Again;
+    ComparisonResults as "Compared" -> Vec<(VolumeId, ReplicaComparisonSummary)>, RPC_MS_MAX, Again, Local;
     /// The node's guests that are stalled, or have unsaved firmware variables or disconnected NICs, with the reasons.
-    VmProblems as "Troubles" -> GuestProblems, RPC_MS_MAX, Again;
+    VmProblems as "Troubles" -> GuestProblems, RPC_MS_MAX, Again, Local;
     /// Estimates a VM's lockstep overhead with the given secondary.
-    ForecastLockstep as "Rehearse"(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again;
+    ForecastLockstep as "Rehearse"(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Fails a VM over to its secondary, by killing its process or by a planned handover.
-    FailOver(vm: VmId, hard: bool) -> Result<(), RemoteError>, RPC_MS_MAX, Never;
+    FailOver(vm: VmId, hard: bool) -> Result<(), RemoteError>, RPC_MS_MAX, Never, Recent;
     /// Starts comparing the secondary's copy with the guest.
-    VerifySecondary as "Compare"(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    VerifySecondary as "Compare"(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again, Recent;
     /// Whether such a VM could reach the external network.
-    CheckUplinks as "Reach"(spec: VmSpec) -> VmNetworkWarnings, RPC_MS_MAX, Again;
+    CheckUplinks as "Reach"(spec: VmSpec) -> VmNetworkWarnings, RPC_MS_MAX, Again, Local;
     /// Sends the cluster's CA key to the given node.
-    SendCaKey as "GiveKey"(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
+    SendCaKey as "GiveKey"(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again, Recent;
     /// Stores the CA key.
-    StoreCaKey as "TakeKey"(key: CaKey) -> Result<(), RemoteError>, STORE_KEY_MS_MAX, Again;
+    StoreCaKey as "TakeKey"(key: CaKey) -> Result<(), RemoteError>, STORE_KEY_MS_MAX, Again, Local;
     /// Creates the certificate of the HTTPS CA.
-    HttpsCaCertificate as "WebAuthority" -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    HttpsCaCertificate as "WebAuthority" -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again, Local;
     /// Signs a node's HTTPS certificate.
-    SignHttpsCertificate as "SignPort"(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    SignHttpsCertificate as "SignPort"(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again, Local;
     /// The address of the HTTPS API, or why it is closed.
-    HttpsAddress as "Port" -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again;
+    HttpsAddress as "Port" -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again, Local;
     /// The latest usage of the host and its guests.
-    Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again;
+    Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again, Local;
     /// The last hour of usage of a guest, or else of the host.
-    UsageHistory as "Past"(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again;
+    UsageHistory as "Past"(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again, Local;
     /// The mean CPU usage of the host and its guests in the last minutes.
-    MeanCpuUsage -> crate::monitoring::usage_history::MeanCpuUsage, RPC_MS_MAX, Again;
+    MeanCpuUsage -> crate::monitoring::usage_history::MeanCpuUsage, RPC_MS_MAX, Again, Local;
     /// Whether the node could listen on this address.
-    CheckAddress(address: std::net::SocketAddr) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    CheckAddress(address: std::net::SocketAddr) -> Result<(), RemoteError>, RPC_MS_MAX, Again, Local;
     /// Snapshots the disks of a running VM.
-    Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
+    Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never, Recent;
     /// Notifies a guest that its volume has grown.
-    Grow(vm: VmId, volume: VolumeId) -> Result<(), RemoteError>, GROW_MS_MAX, Again;
+    Grow(vm: VmId, volume: VolumeId) -> Result<(), RemoteError>, GROW_MS_MAX, Again, Confirmed;
     /// Preserve the current content of this replica for the snapshot of that moment.
-    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), RemoteError>, PIN_MS_MAX, Again;
+    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), RemoteError>, PIN_MS_MAX, Again, Local;
     /// Hotplugs a device or, if `false`, unplugs it. Returns the log index of the change.
-    Plug(vm: VmId, device: HotpluggableDevice, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    Plug(vm: VmId, device: HotpluggableDevice, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never, Recent;
     /// Ejects an ISO even if the guest has locked the tray. Returns the log index of the change.
-    Eject(vm: VmId, iso: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    Eject(vm: VmId, iso: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never, Recent;
     /// Whether the node has retained memory of this VM and, if so, can reach its owner.
-    RetainedMemory as "Remnant"(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
+    RetainedMemory as "Remnant"(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again, Local;
     /// The key and credentials of a repository, if the node has them.
-    RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again;
+    RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again, Local;
     /// Opens a repository as of this log index.
-    CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again;
+    CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again, Local;
     /// The same, and finds the hazards of its location there.
-    InspectRepository(id: RepositoryId, index: u64) -> Result<Vec<pollux_backup::LocationHazard>, ApiError>, REPOSITORY_MS_MAX, Again;
+    InspectRepository(id: RepositoryId, index: u64) -> Result<Vec<pollux_backup::LocationHazard>, ApiError>, REPOSITORY_MS_MAX, Again, Local;
     /// The progress of a backup task that the node runs.
-    BackupProgress(task: BackupTaskId) -> Option<pollux_api::BackupTaskProgress>, RPC_MS_MAX, Again;
+    BackupProgress(task: BackupTaskId) -> Option<pollux_api::BackupTaskProgress>, RPC_MS_MAX, Again, Local;
     /// Asks the guest agent of a restore test.
-    ProbeGuest(vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError>, PROBE_MS_MAX, Never;
+    ProbeGuest(vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError>, PROBE_MS_MAX, Never, Local;
     /// Injects a fault if it commits. Responds just before it takes effect.
-    Inject(order: InjectFaultRpcRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
+    Inject(order: InjectFaultRpcRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never, Recent;
     /// Checks whether a fault could be injected.
-    CheckFault as "CanBreak"(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
-}
-
-impl RpcRequest {
-    /// True if it names objects or decisions that its sender may have seen before the receiver has applied them.
-    pub(crate) fn needs_current_state(&self) -> bool {
-        matches!(
-            self,
-            Self::AddPool(..)
-                | Self::CheckFault(..)
-                | Self::Eject(..)
-                | Self::FailOver(..)
-                | Self::ForecastLockstep(..)
-                | Self::Inject(..)
-                | Self::Plug(..)
-                | Self::Sample(..)
-                | Self::SendCaKey(..)
-                | Self::Snapshot(..)
-                | Self::Verify(..)
-                | Self::VerifySecondary(..)
-        )
-    }
+    CheckFault as "CanBreak"(order: InjectFaultRpcRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again, Recent;
 }
 
 /// A hotplug operation.

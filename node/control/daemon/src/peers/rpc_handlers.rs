@@ -9,7 +9,6 @@ use pollux_api::UserView;
 use pollux_http::caller;
 use pollux_link::{PeerAddress, PeerMembershipRole, RpcErrorReply};
 use pollux_pools::NodeStorage;
-use pollux_raft::LinearizableReadError;
 use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
 use pollux_state::id::{NodeId, VmId, VolumeId};
 use pollux_vm::convergence::MigrationForecastSample;
@@ -25,7 +24,7 @@ use crate::{
     backups, chaos,
     daemon_context::DaemonContext,
     nodes::ca_key_replication,
-    peers::rpc::{GuestProblems, HotplugAction, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
+    peers::rpc::{GuestProblems, HotplugAction, RequiredState, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
 };
@@ -45,8 +44,6 @@ enum RpcHandlerError {
     Starting,
     #[error("{0} is not in the cluster")]
     UnknownNode(NodeId),
-    #[error("its node cannot confirm the new size: {0}")]
-    SizeUnconfirmed(#[source] LinearizableReadError),
     #[error(transparent)]
     Vm(#[from] VmRequestError),
 }
@@ -76,22 +73,28 @@ pub(crate) async fn handle_peer_rpc(
     {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may access the data in backups"));
     }
-    if rpc.needs_current_state() {
-        catch_up(daemon, &rpc).await;
-    }
+    catch_up(daemon, &rpc).await?;
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
 }
 
-/// Waits until this node knows all that the sender of `rpc` knew. Without a quorum the RPC is handled anyway: the log
-/// refuses any change that rests on an outdated state.
-async fn catch_up(daemon: &DaemonContext, rpc: &RpcRequest) {
-    let (timeout_ms, _) = rpc.policy();
-    // Half of the RPC's time is left for the work itself.
-    let deadline = Duration::from_millis(READ_TIMEOUT_MS.min(timeout_ms / 2));
-    if let Err(error) = daemon.consensus.linearizable(deadline).await {
-        tracing::debug!(%error, "handling a peer's request with the local state");
+/// Waits until this node knows all that the sender of `rpc` knew, if its handler needs that.
+async fn catch_up(daemon: &DaemonContext, rpc: &RpcRequest) -> Result<(), RpcErrorReply> {
+    let required = rpc.required_state();
+    if required == RequiredState::Local {
+        return Ok(());
     }
+
+    // Half of the RPC's time is left for the work itself.
+    let (timeout_ms, _) = rpc.policy();
+    let deadline = Duration::from_millis(READ_TIMEOUT_MS.min(timeout_ms / 2));
+    let Err(error) = daemon.consensus.linearizable(deadline).await else { return Ok(()) };
+    if required == RequiredState::Confirmed {
+        let text = format!("{} cannot confirm the current state: {error}", daemon.identity.name());
+        return Err(RpcErrorReply { code: rpc_error_codes::INTERNAL, text });
+    }
+    tracing::debug!(%error, "handling a peer's request with the local state");
+    Ok(())
 }
 
 /// Handles an RPC without checking the caller.
@@ -294,9 +297,6 @@ async fn handle_failover(daemon: &DaemonContext, vm: VmId, hard: bool) -> Result
 }
 
 async fn handle_grow(daemon: &DaemonContext, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
-    // The caller has seen the new size committed, but this node may lag.
-    let current = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
-    current.map_err(RpcHandlerError::SizeUnconfirmed)?;
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.grow_disk(vm, volume).await?)
 }
 
