@@ -108,6 +108,12 @@ fn every_command_that_vouches_for_a_repository_rewrites_its_key_file() {
         cluster.run("repo remove new").success();
     }
 
+    // Without the storage, nothing is known about its key file.
+    let away = cluster.dir().join("away");
+    fs::rename(&vault, &away).unwrap();
+    cluster.run(&format!("repo confirm vault --key {}", sheet.display())).failed(5, &["repository vault"]);
+    fs::rename(&away, &vault).unwrap();
+
     cluster.run("repo set vault --read-only").success();
     damage();
     cluster.run("repo verify vault").failed(7, &["the recovery key opens nothing"]);

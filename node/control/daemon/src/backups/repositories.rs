@@ -135,12 +135,9 @@ impl Repositories for DaemonApiService {
         }
         let state = self.applied();
         let old = find_repository(&state, name)?;
-        match self.check_recovery_key(old).await {
-            Ok(None) => {}
-            Ok(Some(repaired)) => tracing::warn!(repaired, "the recovery key opens its repository again"),
-            // The copy is right even if the storage is out of reach. The daily verification checks the rest.
-            Err(error) if error.code == ErrorCode::RepositoryUnavailable => {}
-            Err(error) => return Err(error),
+        // The right key is worth nothing if the repository's key file does not accept it.
+        if let Some(repaired) = self.check_recovery_key(old).await? {
+            tracing::warn!(repaired, "the recovery key opens its repository again");
         }
 
         let (expect, settings) =
