@@ -48,7 +48,7 @@ impl Consensus {
             tokio::select! {
                 biased;
                 () = self.peers().replies().wait_for_recent(proposal.by, REPLY_AGE_MAX) => {}
-                () = self.ping(proposal.by, wait) => {}
+                true = self.answers_ping(proposal.by, wait) => {}
             }
         };
         timeout(wait, replied)
@@ -56,14 +56,10 @@ impl Consensus {
             .map_err(|_| LeaderProposalVeto::Retry("it gets no replies from this node".to_owned()))
     }
 
-    /// Returns only if `node` answers a call that needs no disk. One whose log is slow or has failed answers no append.
-    async fn ping(&self, node: NodeId, wait: Duration) {
-        if let Some(incarnation) = self.incarnation() {
-            let request = HeartbeatRequest { incarnation, log: self.log_health() };
-            if self.peers().call::<Heartbeat>(node, None, &request, wait).await.is_ok() {
-                return;
-            }
-        }
-        std::future::pending().await
+    /// True if `node` answers a call that needs no disk. One whose log is slow or has failed answers no append.
+    pub(crate) async fn answers_ping(&self, node: NodeId, wait: Duration) -> bool {
+        let Some(incarnation) = self.incarnation() else { return false };
+        let request = HeartbeatRequest { incarnation, log: self.log_health() };
+        self.peers().call::<Heartbeat>(node, None, &request, wait).await.is_ok()
     }
 }

@@ -17,11 +17,8 @@ use pollux_state::id::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    consensus::Consensus,
-    election_state::PolledRaftElectionState,
-    leader_tracking::has_quorum_contact,
+    consensus::Consensus, election_state::PolledRaftElectionState, leader_tracking::has_quorum_contact,
     liveness::HEARTBEAT_INTERVAL_MS,
-    rpc_messages::{Heartbeat, HeartbeatRequest},
 };
 
 /// Sends heartbeats while this node leads, until the consensus layer stops.
@@ -66,14 +63,13 @@ fn quorum_replies_late(consensus: &Consensus, term: u64) -> bool {
 /// would do no better.
 async fn has_low_latency(consensus: &Consensus) -> bool {
     let core = consensus.core().borrow().clone();
-    let (PolledRaftElectionState::Known(election), Some(incarnation)) = (core, consensus.incarnation()) else {
+    let (PolledRaftElectionState::Known(election), Some(_)) = (core, consensus.incarnation()) else {
         return true;
     };
-    let (me, heartbeat) = (consensus.node().0, HeartbeatRequest { incarnation, log: consensus.log_health() });
+    let wait = consensus.timing().rpc_timeout();
     let answers = async |voter| {
-        let reply =
-            consensus.peers().call::<Heartbeat>(NodeId(voter), None, &heartbeat, consensus.timing().rpc_timeout());
-        (voter == me || reply.await.is_ok()).then_some(voter)
+        let node = NodeId(voter);
+        (node == consensus.node() || consensus.answers_ping(node, wait).await).then_some(voter)
     };
     let responsive = join_all(election.voters.iter().flatten().copied().map(answers)).await;
     election.is_majority(&responsive.into_iter().flatten().collect())

@@ -156,6 +156,13 @@ impl ClusterState {
         self.volumes.find(VolumeTerm::Pool(pool))
     }
 
+    /// The replicas in `pool`, without those of deleted volumes.
+    #[must_use]
+    pub fn replicas_in(&self, pool: PoolId) -> Vec<ReplicaId> {
+        let of_its_volumes = self.volumes_in(pool).flat_map(|volume| &volume.replicas);
+        of_its_volumes.filter(|(_, replica)| replica.pool == pool).map(|(id, _)| *id).collect()
+    }
+
     /// The volumes with a replica on `node`.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
         let pools = self.pools.values().filter(|pool| pool.node == node);

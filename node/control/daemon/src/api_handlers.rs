@@ -331,8 +331,8 @@ impl Cluster for DaemonApiService {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
-        let (to, storage_options) =
-            (find_host(&state, &to)?, storage::StorageMigrationOptions { storage, pool, is_automatic: false });
+        let to = find_host(&state, &to)?;
+        let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
         let along = self.checker(&state, &self.health().await).check_migration(vm, to, &storage_options).await?;
         let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
         let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along });

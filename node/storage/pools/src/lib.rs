@@ -29,6 +29,7 @@ mod pool_health;
 mod pool_monitor;
 mod pool_name_locks;
 mod pool_tasks;
+mod pool_thread;
 mod reconcile;
 mod recycle_bin;
 mod restore;

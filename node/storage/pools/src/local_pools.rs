@@ -28,6 +28,7 @@ use super::{
     incarnations::{PoolIncarnation, PoolIncarnations},
     pool_health::PoolHealth,
     pool_name_locks::PoolNameLockGuard,
+    pool_thread,
 };
 
 /// Delay before another attempt to open a pool after a failure.
@@ -290,8 +291,7 @@ impl LocalPools {
         let since = SystemTime::now();
         let (this, id, at) = (Arc::clone(self), pool.id, path.clone());
         let wanted = PoolMarker { cluster: self.cluster.clone(), node: self.node, name: pool.name.clone() };
-        // Not a thread of the runtime: the daemon waits for those when it ends.
-        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || {
+        let spawned = pool_thread::spawn(move || {
             let opened = {
                 let guard = this.devices.lock(&wanted.name);
                 let opened = (this.open)(&this.devices, &guard, &wanted, &at);
@@ -302,7 +302,7 @@ impl LocalPools {
             this.finish_open(id, since, opened);
         });
         let (state, error) = match spawned {
-            Ok(_) => (PoolOpenState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
+            Ok(()) => (PoolOpenState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
             Err(source) => {
                 let error = Arc::new(PoolOpenError::Io { path, source });
                 (PoolOpenState::Failed { error: Arc::clone(&error), retry_at: Instant::now() + RETRY_DELAY }, error)
@@ -394,7 +394,7 @@ impl LocalPools {
         let Some(ended) = self.forget(known, removed) else { return };
         // Closing the last handle of a pool that hangs may block, so a separate thread unmounts it.
         let this = Arc::clone(self);
-        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || this.clean_up(&ended));
+        let spawned = pool_thread::spawn(move || this.clean_up(&ended));
         if let Err(error) = spawned {
             tracing::error!(%error, "cannot unmount the device of a removed pool");
         }

@@ -6,15 +6,15 @@
 //!   or has shut down                   opened again by its path
 //! ```
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pollux_disk::{Pool, PoolDirectoryError};
-use pollux_state::id::{PoolId, ReplicaId};
+use pollux_state::id::PoolId;
 use pollux_wire::rpc_error_codes::error_chain;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
-use super::{NodeStorage, local_pools::MARKER, pool_health::PoolHealth};
+use super::{NodeStorage, local_pools::MARKER, pool_health::PoolHealth, pool_thread};
 
 /// Interval between checks of the file system, which cost no I/O.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,9 +53,7 @@ impl NodeStorage {
         let pool = self.0.pools.begin_closing(id, failure);
         self.0.recheck.send_replace(());
 
-        let all_replicas = state.volumes_in(id).flat_map(|volume| &volume.replicas);
-        let replicas: Vec<ReplicaId> =
-            all_replicas.filter(|(_, replica)| replica.pool == id).map(|(id, _)| *id).collect();
+        let replicas = state.replicas_in(id);
         join_all(replicas.iter().map(|replica| self.0.registry.end_session(*replica, &reason))).await;
         let pins: Vec<_> = self.0.pins.lock().extract_if(.., |(replica, _), _| replicas.contains(replica)).collect();
 
@@ -64,7 +62,7 @@ impl NodeStorage {
             drop((pool, pins));
             pools.finish_closing(id, remount_delay);
         };
-        if let Err(error) = on_own_thread(finish).await {
+        if let Err(error) = pool_thread::run(finish).await {
             tracing::error!(%error, "cannot close a failed pool; it stays out of use until the daemon restarts");
         }
     }
@@ -79,23 +77,16 @@ async fn wait_for_failure(pool: Pool, health: &PoolHealth) -> PoolDirectoryError
 
         // Without a thread nothing is known about the pool, so its state stays.
         let checked = pool.clone();
-        if let Ok(Err(failure)) = health.timed(on_own_thread(move || checked.check_file_system(MARKER))).await {
+        if let Ok(Err(failure)) = health.timed(pool_thread::run(move || checked.check_file_system(MARKER))).await {
             return failure;
         }
 
         if last_write.elapsed() >= WRITE_INTERVAL {
             let written = pool.clone();
-            if let Ok(result) = health.timed(on_own_thread(move || written.test_write())).await {
+            if let Ok(result) = health.timed(pool_thread::run(move || written.test_write())).await {
                 health.record_test_write(result);
             }
             last_write = Instant::now();
         }
     }
-}
-
-/// Runs `work`, which may never return, on a thread that the daemon does not wait for when it exits.
-async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().name("pool".into()).spawn(move || drop(sender.send(work())))?;
-    result.await.map_err(io::Error::other)
 }

@@ -234,10 +234,7 @@ impl NodeStorage {
     /// Finishes with a pool that was removed, or has gone to another node.
     async fn leave_pool(&self, state: &ClusterState, id: PoolId) {
         if state.pools.contains_key(&id) {
-            let replicas = state.volumes_in(id).flat_map(|volume| &volume.replicas);
-            let replicas: Vec<ReplicaId> =
-                replicas.filter(|(_, replica)| replica.pool == id).map(|(id, _)| *id).collect();
-            for replica in replicas {
+            for replica in state.replicas_in(id) {
                 self.0.registry.end_session(replica, "its pool now belongs to another node").await;
             }
         } else if let Some((pool, _)) = self.0.pools.if_open(id) {
