@@ -240,6 +240,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         Command::ShutDownCluster {},
         Command::ResumeVms { after: op, priority: Some(VmPlacementPriority::High) },
         VmCommand::Release { vm, expect, incarnation, cause: VmStopCause::Shutdown }.into(),
+        Command::ReportUplinks { lost: ["br0".into()].into(), present: ["br0".into(), "br1".into()].into() },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
