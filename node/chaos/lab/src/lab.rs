@@ -268,6 +268,16 @@ impl Lab {
         self.terminate(node, Signal::TERM, STOP_TIMEOUT)
     }
 
+    /// The same without waiting, so that several hosts can shut down together.
+    ///
+    /// # Errors
+    /// The daemon is not running.
+    pub fn begin_stop(&self, node: &str) -> Result<(), LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        self.running(node)?.signal(Signal::TERM);
+        Ok(())
+    }
+
     /// Restarts the daemon of `node` like its systemd unit: guests stay paused until the next daemon resumes them.
     /// Returns when that one responds.
     ///

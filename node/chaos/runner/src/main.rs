@@ -15,10 +15,15 @@ use pollux_chaos::{
         guest_definitions::{GUESTS, PROTECTED_GUESTS},
         guest_hardware_variants,
         lab_setup::TestbedConfig,
+        site::SITE_NODES,
     },
-    lab_run::{LabChaosRunPlan, run},
+    lab_run::{LabChaosRunPlan, nodes_and_vms, run},
     output::{report, run_files},
-    scenario::{generator::FaultRoundGenerator, schedule::FaultSchedule},
+    scenario::{
+        generator::FaultRoundGenerator,
+        scenario_file::ScenarioFile,
+        schedule::{FaultSchedule, ScenarioPlayback},
+    },
     signals::{INTERRUPTED, run_gracefully},
 };
 use pollux_lab::NODES_MAX;
@@ -66,6 +71,9 @@ struct ChaosSoakCliArgs {
     /// Backs up all VMs every minute, and in the end restores and checks every backup.
     #[arg(long)]
     backups: bool,
+    /// Runs the lab and the hardware failures of `pollux chaos run --lab --self-healing`, without the operator.
+    #[arg(long, conflicts_with_all = ["from", "nodes", "vms"])]
+    self_healing: bool,
     /// Stops at the first rule violation.
     #[arg(long)]
     stop: bool,
@@ -88,9 +96,7 @@ fn play(cli: &ChaosSoakCliArgs) -> Result<ExitCode> {
 
     let plan = plan(cli)?;
     let out = plan.out.clone();
-    let scenario =
-        FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), cli.nodes, plan.config.vms).starting_at(cli.from);
-    let schedule = FaultSchedule::Random(Box::new(scenario));
+    let schedule = schedule(cli, &plan.config);
     run_files::prepare(&out, None)?;
     let notice = "interrupted; the verdict follows after the lab is torn down. Interrupt again to exit immediately";
     let work =
@@ -105,25 +111,35 @@ fn play(cli: &ChaosSoakCliArgs) -> Result<ExitCode> {
     Ok(ExitCode::from(judge(&finished.record).verdict.exit_code()))
 }
 
+fn schedule(cli: &ChaosSoakCliArgs, config: &TestbedConfig) -> FaultSchedule {
+    if cli.self_healing {
+        let (nodes, vms) = nodes_and_vms(config);
+        let file = ScenarioFile { within: LIMITS, ..ScenarioFile::default() };
+        return FaultSchedule::FaultScript(Box::new(ScenarioPlayback::new(file, cli.seed, &nodes, &vms).in_site_lab()));
+    }
+    let rounds = FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), config.nodes, config.vms);
+    FaultSchedule::Random(Box::new(rounds.starting_at(cli.from)))
+}
+
 fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
     // Daemons have other working directories, so the path must be absolute.
     let guest = cli.guest.canonicalize().with_context(|| format!("there is no {}", cli.guest.display()))?;
     let program = env::current_exe().context("cannot determine the path of this program")?.with_file_name("pollux");
-    let vms = cli.vms.unwrap_or(GUESTS.len());
+    let nodes = if cli.self_healing { SITE_NODES } else { cli.nodes };
+    let vms = if cli.self_healing { PROTECTED_GUESTS } else { cli.vms.unwrap_or(GUESTS.len()) };
     let hardware = if cli.varied { guest_hardware_variants::choose(cli.seed, &GUESTS[..vms]) } else { Vec::new() };
     GUESTS.iter().zip(&hardware).for_each(|(guest, features)| print_line(&format!("{}: {features:?}", guest.name)));
-    let (nodes, pools_dir) = (cli.nodes, cli.at.clone());
     Ok(LabChaosRunPlan {
         config: TestbedConfig {
             program,
             guest,
             nodes,
-            pools_dir,
-            busy: true,
+            pools_dir: cli.at.clone(),
+            busy: !cli.self_healing,
             vms,
             hardware,
             snapshots: true,
-            self_healing: false,
+            self_healing: cli.self_healing,
             backups: cli.backups,
         },
         time: Some(cli.time),

@@ -65,6 +65,7 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
             | Fault::PoolBroken { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
+            | Fault::Ups { .. }
             | Fault::Dead { .. } => self.lab.end(fault),
         }
     }
@@ -102,6 +103,7 @@ impl FaultInjectionApiClient<'_> {
             | Fault::PoolBroken { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
+            | Fault::Ups { .. }
             | Fault::Dead { .. } => true,
         };
         let started = Instant::now();
@@ -140,6 +142,7 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         | Fault::PoolBroken { .. }
         | Fault::PoolLost { .. }
         | Fault::Rack { .. }
+        | Fault::Ups { .. }
         | Fault::Dead { .. } => return None,
     };
     let (peers, for_ms) = (other.into_iter().map(node).collect(), u64::try_from(fault.duration().as_millis()).ok()?);

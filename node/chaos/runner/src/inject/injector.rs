@@ -53,6 +53,8 @@ pub enum FaultInjectionError {
     Pools(anyhow::Error),
     #[error("a short loss of carrier counts as a failure: {0}")]
     Overreaction(String),
+    #[error("the guests do not shut down: the daemons of {} are about to cut their power", .0.join(", "))]
+    GuestsNotOff(Vec<String>),
     #[error("{0} is not running")]
     VmNotRunning(&'static str),
     #[error("{0} has no QEMU there")]
@@ -96,6 +98,7 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::Rack { nodes, .. } => {
                 Ok(parallel_map(nodes.into_iter(), |it| lab.kill(&node(it))).into_iter().collect::<Result<(), _>>()?)
             }
+            Fault::Ups { first, .. } => Ok(self.testbed.begin_shutdown(&node(first))?),
             Fault::Unplug { node: number, port, .. } => Ok(lab.set_plugged(&node(number), port, false).map(drop)?),
             Fault::UplinkBlip { node: number } => {
                 Ok(lab.set_plugged(&node(number), LabPort::Uplink, false).map(drop)?)
@@ -124,6 +127,7 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::Pause { node: number, .. } => lab.resume(&node(number)),
             Fault::Cut { .. } => lab.heal(None).map(drop),
             Fault::Rack { nodes, .. } => nodes.into_iter().try_for_each(|it| lab.launch(&node(it))),
+            Fault::Ups { duration, .. } => return self.boot_after_shutdown(duration),
             Fault::Unplug { node: number, port, .. } => lab.set_plugged(&node(number), port, true).map(drop),
             Fault::UplinkBlip { node: number } => {
                 lab.set_plugged(&node(number), LabPort::Uplink, true)?;
@@ -150,6 +154,20 @@ impl LabInjector<'_> {
             return Err(FaultInjectionError::DaemonNotRunning(name.to_owned()));
         };
         Ok(NodePools { directories: &self.testbed.disks, node: name.to_owned(), daemon: pid })
+    }
+
+    /// Waits until all hosts are off, and boots them after `downtime`.
+    fn boot_after_shutdown(&self, downtime: Duration) -> Result<(), FaultInjectionError> {
+        let slow = self.testbed.wait_for_shutdown()?;
+        if !slow.is_empty() {
+            return Err(FaultInjectionError::GuestsNotOff(slow));
+        }
+
+        self.testbed.interrupt.sleep(downtime);
+        for host in self.testbed.nodes.hosts() {
+            self.testbed.lab.launch(host.name())?;
+        }
+        Ok(())
     }
 
     /// A lost uplink stays a problem for half a minute, so it cannot be missed.

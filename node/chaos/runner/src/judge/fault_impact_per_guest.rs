@@ -11,7 +11,7 @@ use crate::{
         probe_verdict::describe_losses,
         record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck, VmSighting},
     },
-    lab::guest_definitions::GUESTS,
+    lab::guest_definitions::{GUESTS, LabGuestProtection},
     observe::{
         fdb_monitor::find_overlap,
         guest_monitor::{GuestObservations, PROBE_INTERVAL},
@@ -44,7 +44,13 @@ impl GuestInFaultRound {
     /// The effect of `fault` on guest number `guest`. `began_ms` is the start of the run in Unix milliseconds.
     #[must_use]
     pub fn effect(&self, fault: &Fault, guest: usize, began_ms: u64) -> FaultEffectOnVm {
-        let (protection, excuse) = self.pre_fault.effective_protection(self.impact);
+        // No protection keeps a guest running without hosts.
+        let is_shut_down = matches!(fault, Fault::Ups { .. });
+        let (protection, excuse) = if is_shut_down {
+            (LabGuestProtection::None, Some("all hosts were shut down"))
+        } else {
+            self.pre_fault.effective_protection(self.impact)
+        };
         let hit = fault.hits(guest, &self.pre_fault.node);
         let too_often =
             self.impact.undisturbed_restarts.is_some_and(|asked| self.observed.workload.boots.len() > asked);
@@ -63,7 +69,7 @@ impl GuestInFaultRound {
                 misfits: self.observed.registers.misfits.clone(),
             },
             boots: u32::try_from(self.observed.workload.boots.len()).unwrap_or(u32::MAX),
-            may_boot: self.pre_fault.may_boot(fault.nearest_kind(), hit, impact),
+            may_boot: is_shut_down || self.pre_fault.may_boot(fault.nearest_kind(), hit, impact),
             silence: Some(self.silence(GUESTS[guest].name, began_ms)),
         }
     }
@@ -126,7 +132,7 @@ mod tests {
             record::{ChaosRunRecord, FaultRoundRecord, PostFaultRecoveryResult},
             verdict::{VerdictRule, judge_round},
         },
-        lab::guest_definitions::LabGuestProtection::{self, Lockstep, Restart},
+        lab::guest_definitions::LabGuestProtection::{Lockstep, Restart},
         observe::fdb_monitor::MacSighting,
     };
 
@@ -153,6 +159,7 @@ mod tests {
     fn host_failure_reboots_vms_without_secondary() {
         assert_eq!(boots(KILL, |_| ()), [false, true, true]);
         assert_eq!(boots(KILL_OTHER, |_| ()), [false; 3]);
+        assert_eq!(boots(Fault::Ups { first: 2, duration: DURATION }, |_| ()), [true; 3]);
         assert_eq!(boots(KILL, |case| case.pre_fault.paired = false), [true; 3], "the initial sync is still running");
         assert_eq!(boots(Fault::KillVm { guest: 0, copy: false }, |_| ()), [false, true, true]);
         assert_eq!(boots(Fault::KillVm { guest: 1, copy: false }, |_| ()), [false; 3]);

@@ -102,6 +102,13 @@ pub enum Fault {
         /// The host.
         node: u8,
     },
+    /// All hosts shut down, and boot again after a while.
+    Ups {
+        /// The host that begins.
+        first: u8,
+        /// The time for which all are off.
+        duration: Duration,
+    },
 }
 
 impl Fault {
@@ -127,7 +134,7 @@ impl Fault {
             Self::Restart { .. } => FaultKind::Restart,
             Self::Unplug { .. } | Self::UplinkBlip { .. } => SiteFault::Link.nearest_kind(),
             Self::PoolLost { .. } | Self::PoolBroken { .. } => SiteFault::PoolLost.nearest_kind(),
-            Self::Rack { .. } | Self::Dead { .. } => SiteFault::Dead.nearest_kind(),
+            Self::Rack { .. } | Self::Dead { .. } | Self::Ups { .. } => SiteFault::Dead.nearest_kind(),
         }
     }
 
@@ -146,6 +153,7 @@ impl Fault {
             Self::PoolLost { .. } => SiteFault::PoolLost.name(),
             Self::Rack { .. } => SiteFault::Rack.name(),
             Self::Dead { .. } => SiteFault::Dead.name(),
+            Self::Ups { .. } => SiteFault::Ups.name(),
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Cut { .. }
@@ -164,6 +172,7 @@ impl Fault {
             | Self::Cut { duration, .. }
             | Self::Unplug { duration, .. }
             | Self::Rack { duration, .. }
+            | Self::Ups { duration, .. }
             | Self::PoolBroken { duration, .. }
             | Self::Internal { duration, .. } => *duration,
             Self::UplinkBlip { .. } => BLIP_DURATION,
@@ -201,6 +210,7 @@ impl Fault {
             Self::PoolBroken { defect, duration, .. } => Self::PoolBroken { node: number, defect, duration },
             Self::PoolLost { .. } => Self::PoolLost { node: number },
             Self::Dead { .. } => Self::Dead { node: number },
+            Self::Ups { duration, .. } => Self::Ups { first: number, duration },
             Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
             Self::Restart { .. } => Self::Restart { node: number },
         }
@@ -214,6 +224,7 @@ impl Fault {
             Self::Kill { node: of, duration }
             | Self::Pause { node: of, duration, .. }
             | Self::PoolBroken { node: of, duration, .. }
+            | Self::Ups { first: of, duration }
             | Self::Internal { node: of, duration, .. } => {
                 format!("{kind} {} {}s", node(*of), duration.as_secs())
             }
@@ -259,6 +270,7 @@ impl Fault {
                 LabLinkSelector::Between(one, other) => is(one) || is(other),
                 LabLinkSelector::OneWay { from, to } => is(from) || is(to),
             },
+            Self::Ups { .. } => true,
             Self::KillVm { .. } => false,
         }
     }

@@ -19,6 +19,8 @@ pub enum SiteFault {
     Rack,
     /// A host dies and never returns.
     Dead,
+    /// A UPS runs low: a host shuts down, and all others a moment later. They boot again after a while.
+    Ups,
 }
 
 /// A way in which a pool is broken without being absent.
@@ -34,7 +36,7 @@ pub enum PoolDefect {
 
 impl SiteFault {
     /// All of them.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Uplink,
         Self::UplinkBlip,
         Self::Link,
@@ -44,6 +46,7 @@ impl SiteFault {
         Self::PoolBroken(PoolDefect::Hung),
         Self::Rack,
         Self::Dead,
+        Self::Ups,
     ];
 
     /// Its name in a scenario file.
@@ -59,6 +62,7 @@ impl SiteFault {
             Self::PoolBroken(PoolDefect::Hung) => "pool-hung",
             Self::Rack => "rack",
             Self::Dead => "dead",
+            Self::Ups => "ups",
         }
     }
 
@@ -67,7 +71,7 @@ impl SiteFault {
     pub const fn nearest_kind(self) -> FaultKind {
         match self {
             Self::Uplink | Self::UplinkBlip | Self::Link | Self::PoolLost | Self::PoolBroken(_) => FaultKind::Lose,
-            Self::Rack | Self::Dead => FaultKind::Kill,
+            Self::Rack | Self::Dead | Self::Ups => FaultKind::Kill,
         }
     }
 

@@ -94,6 +94,7 @@ fn site_fault(
         SiteFault::PoolBroken(defect) => Fault::PoolBroken { node, defect, duration },
         SiteFault::PoolLost => Fault::PoolLost { node },
         SiteFault::Dead => Fault::Dead { node },
+        SiteFault::Ups => Fault::Ups { first: node, duration },
         SiteFault::Rack => {
             let (own, others): (Vec<_>, Vec<_>) = inventory.nodes().iter().partition(|it| number(&it.name) == Ok(node));
             let neighbour = others.iter().find(|it| own.first().is_some_and(|own| own.rack == it.rack));
