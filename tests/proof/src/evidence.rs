@@ -39,8 +39,13 @@ pub enum SoakTestKind {
     Cluster,
     /// Simulated fault injection.
     Chaos,
+    /// Simulated rebuilds and uplinks.
+    Healing,
     /// Random faults in a lab with so many nodes.
     Lab(u8),
+    /// Random faults in a lab whose hardware fails too.
+    #[serde(rename = "healing-lab")]
+    HealingLab,
 }
 
 /// A finished slice of work.
@@ -113,14 +118,15 @@ impl SoakTestKind {
             Self::Volume => "volume",
             Self::Cluster => "cluster",
             Self::Chaos => "chaos",
-            Self::Lab(_) => "lab",
+            Self::Healing => "healing",
+            Self::Lab(_) | Self::HealingLab => "lab",
         }
     }
 
     /// True if its faults are real ones.
     #[must_use]
     pub const fn is_lab(self) -> bool {
-        matches!(self, Self::Lab(_))
+        matches!(self, Self::Lab(_) | Self::HealingLab)
     }
 }
 
@@ -128,7 +134,8 @@ impl fmt::Display for SoakTestKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lab(nodes) => write!(f, "lab of {nodes} nodes"),
-            Self::Protocol | Self::Volume | Self::Cluster | Self::Chaos => f.write_str(self.name()),
+            Self::HealingLab => f.write_str("self-healing lab"),
+            Self::Protocol | Self::Volume | Self::Cluster | Self::Chaos | Self::Healing => f.write_str(self.name()),
         }
     }
 }
@@ -137,10 +144,18 @@ impl FinishedSoakSlice {
     /// The command that repeats it, at its commit.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        let SoakTestKind::Lab(nodes) = self.work else {
-            return format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds);
+        let nodes = match self.work {
+            SoakTestKind::Lab(3) => String::new(),
+            SoakTestKind::Lab(nodes) => format!(" --nodes {nodes}"),
+            SoakTestKind::HealingLab => " --self-healing".to_owned(),
+            SoakTestKind::Protocol
+            | SoakTestKind::Volume
+            | SoakTestKind::Cluster
+            | SoakTestKind::Chaos
+            | SoakTestKind::Healing => {
+                return format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds);
+            }
         };
-        let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
         let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
         let backups = if self.backups { " --backups" } else { "" };
         format!("deploy/chaos --seed {} --for {}m{nodes}{vms}{backups}", self.from, self.seconds.div_ceil(60))

@@ -115,8 +115,10 @@ impl<'a> EvidenceTotals<'a> {
         let commit = &mut self.commits[at];
         commit.date = &slice.date;
         match slice.work {
-            SoakTestKind::Lab(_) => commit.real += slice.total(),
-            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster => commit.simulated += slice.total(),
+            SoakTestKind::Lab(_) | SoakTestKind::HealingLab => commit.real += slice.total(),
+            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster | SoakTestKind::Healing => {
+                commit.simulated += slice.total()
+            }
             // These test only who may inject a fault, and touch no VM.
             SoakTestKind::Chaos => {}
         }

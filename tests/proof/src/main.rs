@@ -16,7 +16,7 @@ use pollux_chaos::{
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
-    evidence::{self, EvidenceEntry, FinishedSoakSlice, FixedViolationEvidence},
+    evidence::{self, EvidenceEntry, FinishedSoakSlice, FixedViolationEvidence, SoakTestKind},
     evidence_totals::EvidenceTotals,
     markdown_report::page,
     provenance,
@@ -49,14 +49,17 @@ struct SoakTestCli {
     /// Back up a lab's VMs every minute, and in the end restore and check every backup.
     #[arg(long)]
     backups: bool,
+    /// Use labs of six nodes whose hardware fails too, without the operator.
+    #[arg(long, conflicts_with_all = ["nodes", "vms"])]
+    self_healing: bool,
     /// Temporary directory for a lab's pools.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     at: PathBuf,
     /// Write docs/proof.md, and run nothing.
-    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "at"])]
+    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "self_healing", "at"])]
     write: bool,
     /// Mark a violation as fixed, by its name in docs/proof.md, and run nothing.
-    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "at", "write"])]
+    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "backups", "self_healing", "at", "write"])]
     fixed: Option<String>,
     /// Its regression test.
     #[arg(long, value_name = "NAME", requires = "fixed")]
@@ -119,7 +122,8 @@ async fn prove(cli: &SoakTestCli, root: PathBuf, files: &EvidenceFilePaths) -> R
     let SoakTestCli { vms, backups, .. } = *cli;
     let runner = SoakSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms, backups };
     let mut signals = SignalForwarder::listen().context("cannot install signal handlers")?;
-    let mut schedule = SoakTestRotation { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
+    let lab = if cli.self_healing { SoakTestKind::HealingLab } else { SoakTestKind::Lab(cli.nodes) };
+    let mut schedule = SoakTestRotation { only: cli.only, lab, turn: 0, skipped: Vec::new() };
     let (started, mut worst) = (Instant::now(), ChaosVerdict::Pass);
     while !signals.received
         && let Some((work, time)) = schedule.next(cli.time.saturating_sub(started.elapsed()))

@@ -195,6 +195,10 @@ fn describe(work: SoakTestKind) -> String {
         }
         SoakTestKind::Chaos => "permissions for fault injection: real state machine; nodes whose clocks differ; no VMs",
         SoakTestKind::Lab(_) => "real daemons, QEMU and guests on one machine, while an operator works",
+        SoakTestKind::Healing => {
+            "rebuilds and uplinks: real planner and state machine; modelled hosts, pools and writers"
+        }
+        SoakTestKind::HealingLab => "the same on six nodes whose uplinks, pools and power fail, without the operator",
     };
     format!("**{work}**: {what}")
 }

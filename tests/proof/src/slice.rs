@@ -71,11 +71,10 @@ impl SoakSliceRunner {
         signals: &mut SignalForwarder,
     ) -> Result<SoakSliceOutcome> {
         let started = Instant::now();
-        let mut end = match work {
-            SoakTestKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
-            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster | SoakTestKind::Chaos => {
-                self.run_simulation(work, seed, time, signals).await?
-            }
+        let mut end = if work.is_lab() {
+            self.run_lab(work, seed, time, signals).await?
+        } else {
+            self.run_simulation(work, seed, time, signals).await?
         };
         if let SoakSliceOutcome::Evidence(slice) = &mut end {
             slice.seconds = started.elapsed().as_secs();
@@ -134,17 +133,18 @@ impl SoakSliceRunner {
 
     async fn run_lab(
         &self,
-        nodes: u8,
+        work: SoakTestKind,
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
     ) -> Result<SoakSliceOutcome> {
         // Use a new directory, to preserve the output of earlier runs.
         let out = pollux_chaos::output::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
-        let (seed_arg, nodes_arg, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
+        let lab =
+            if let SoakTestKind::Lab(nodes) = work { format!("--nodes={nodes}") } else { "--self-healing".into() };
         let mut command = Command::new(self.programs.join("pollux-chaos-run"));
         // The guests are varied as in `deploy/chaos`, which replays the slice.
-        command.args(["--varied", "--seed", &seed_arg, "--nodes", &nodes_arg, "--for", &time]);
+        command.args(["--varied", &lab, &format!("--seed={seed}"), &format!("--for={}s", time.as_secs())]);
         command.args(self.vms.map(|vms| format!("--vms={vms}"))).args(self.backups.then_some("--backups"));
         command.arg("--guest").arg(self.root.join("deploy/guest/out")).arg("--at").arg(&self.pools);
         command.arg("--keep").arg(&out).current_dir(&self.root).stdin(Stdio::null()).process_group(0);
@@ -165,7 +165,7 @@ impl SoakSliceRunner {
                 return Ok(SoakSliceOutcome::NotRun(format!("pollux-chaos-run left no record ({status}): {error:#}")));
             }
         };
-        let slice = lab_slice(self.blank(SoakTestKind::Lab(nodes), seed), &record);
+        let slice = lab_slice(self.blank(work, seed), &record);
         if slice.verdict != ChaosVerdict::Fail {
             remove_reports(&out)?;
         }
@@ -219,7 +219,11 @@ fn lab_slice(blank: FinishedSoakSlice, record: &ChaosRunRecord) -> FinishedSoakS
     let broken = |finding: &ChaosRuleViolation| FailedSeed {
         seed: blank.from,
         what: finding.what.clone(),
-        replay: finding.round.map_or_else(|| command.clone(), |round| format!("{command} --from {round}")),
+        replay: match finding.round {
+            // The state of a self-healing lab depends on its earlier rounds.
+            Some(round) if blank.work != SoakTestKind::HealingLab => format!("{command} --from {round}"),
+            _ => command.clone(),
+        },
     };
     let (cluster, run): (Vec<&ChaosRuleViolation>, Vec<&ChaosRuleViolation>) =
         judgement.findings.iter().partition(|finding| finding.rule.is_about_cluster());

@@ -32,8 +32,8 @@ pub enum SoakTestFilter {
 pub struct SoakTestRotation {
     /// Part of the work, if not all of it is wanted.
     pub only: Option<SoakTestFilter>,
-    /// Nodes of each lab.
-    pub nodes: u8,
+    /// The kind of lab.
+    pub lab: SoakTestKind,
     /// Number of turns so far.
     pub turn: usize,
     /// Kinds of work that are left out, as they cannot be done.
@@ -43,8 +43,8 @@ pub struct SoakTestRotation {
 impl SoakTestRotation {
     /// The next slice, with its length, if so much time is left; `None`: it is over.
     pub fn next(&mut self, left: Duration) -> Option<(SoakTestKind, Duration)> {
-        use SoakTestKind::{Chaos, Cluster, Lab, Protocol, Volume};
-        let all = [Protocol, Volume, Cluster, Chaos, Lab(self.nodes)];
+        use SoakTestKind::{Chaos, Cluster, Healing, Protocol, Volume};
+        let all = [Protocol, Volume, Cluster, Chaos, Healing, self.lab];
         // Durations are passed in whole seconds.
         let left = Duration::from_secs(left.as_secs());
         for _ in all {
@@ -73,7 +73,7 @@ mod tests {
 
     /// The slices within so many minutes.
     fn slices(only: Option<SoakTestFilter>, minutes: u64) -> Vec<(&'static str, u64)> {
-        let mut schedule = SoakTestRotation { only, nodes: 3, turn: 0, skipped: Vec::new() };
+        let mut schedule = SoakTestRotation { only, lab: Lab(3), turn: 0, skipped: Vec::new() };
         let mut left = Duration::from_secs(minutes * 60);
         let mut slices = Vec::new();
         while let Some((work, time)) = schedule.next(left) {
@@ -85,9 +85,9 @@ mod tests {
 
     #[test]
     fn simulations_and_labs_take_turns() {
-        let turn = [("protocol", 1), ("volume", 1), ("cluster", 1), ("chaos", 1)];
-        assert_eq!(slices(None, 46), [&turn[..], &[("lab", 30)], &turn, &[("lab", 8)]].concat());
-        assert_eq!(slices(None, 6), [&turn[..], &turn[..2]].concat(), "a lab would hardly be up");
+        let turn = [("protocol", 1), ("volume", 1), ("cluster", 1), ("chaos", 1), ("healing", 1)];
+        assert_eq!(slices(None, 48), [&turn[..], &[("lab", 30)], &turn, &[("lab", 8)]].concat());
+        assert_eq!(slices(None, 7), [&turn[..], &turn[..2]].concat(), "a lab would hardly be up");
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn work_that_cannot_be_done_leaves_its_time_to_the_others() {
         let mut schedule =
-            SoakTestRotation { only: Some(SoakTestFilter::Labs), nodes: 3, turn: 0, skipped: vec![Lab(3)] };
+            SoakTestRotation { only: Some(SoakTestFilter::Labs), lab: Lab(3), turn: 0, skipped: vec![Lab(3)] };
         assert_eq!(schedule.next(LAB_SLICE), None);
         schedule.only = None;
         let next = schedule.next(LAB_SLICE).map(|(work, _)| work);
