@@ -3,6 +3,7 @@
 use std::{
     env, fs,
     net::Ipv4Addr,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -646,6 +647,23 @@ impl TestCluster {
     pub fn restart_with(&self, node: &str, args: &[&str]) {
         self.host(node).set_daemon_args(args).unwrap_or_else(|error| panic!("{node}: {error}"));
         self.restart(node);
+    }
+
+    /// Restarts a daemon with an environment variable, which it keeps until the result is dropped.
+    ///
+    /// # Panics
+    /// On timeout.
+    #[track_caller]
+    #[must_use]
+    pub fn restart_with_variable(&self, node: &str, name: &str, value: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a directory can be made");
+        let wrapper = dir.path().join("pollux");
+        let script = format!("#!/bin/sh\n{name}={value} exec {} \"$@\"\n", self.program().display());
+        fs::write(&wrapper, script).expect("it can be written");
+        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("it is ours");
+        self.upgrade(node, &wrapper);
+        self.wait_all_alive();
+        dir
     }
 
     /// The process of a node's daemon.

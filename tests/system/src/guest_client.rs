@@ -85,13 +85,22 @@ impl TestGuestClient {
     /// If the guest refuses it or does not answer.
     #[track_caller]
     pub fn request(&self, request: &str) -> String {
+        let reply = self.reply_to(request);
+        assert!(!reply.starts_with("ERR"), "{} refused {request}: {reply}", self.address);
+        reply
+    }
+
+    /// The same, but returns a refusal too.
+    ///
+    /// # Panics
+    /// If the guest does not answer.
+    #[track_caller]
+    pub fn reply_to(&self, request: &str) -> String {
         let reply = self.in_namespace(|| {
             GuestProbeConnection::wait(self.address, REPLY_TIMEOUT)?;
             GuestProbeConnection::connect(self.address, REPLY_TIMEOUT)?.request(request)
         });
-        let reply = reply.unwrap_or_else(|error| panic!("{} did not answer {request}: {error}", self.address));
-        assert!(!reply.starts_with("ERR"), "{} refused {request}: {reply}", self.address);
-        reply
+        reply.unwrap_or_else(|error| panic!("{} did not answer {request}: {error}", self.address))
     }
 
     /// Runs a shell command in the guest as root, for at most `limit`.

@@ -47,7 +47,7 @@ pub mod wait;
 pub use cli_json::{Operation, OperationResult, OperationResultJson, Problem, Vm, Volume, in_sync_nodes};
 pub use cli_runner::{CliOutput, exit};
 pub use cluster::{ADDRESS, TestCluster, built_binary};
-pub use fillable_pool::SMALL_POOL;
+pub use fillable_pool::{FillableTestPool, SMALL_POOL};
 pub use guest_client::{COMMAND_TIMEOUT, TestGuestClient};
 pub use guest_image::assert_succeeds;
 pub use kvm_host::under_kvm;

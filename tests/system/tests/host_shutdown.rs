@@ -1,10 +1,8 @@
 //! On host shutdown, guests get time to power off, and start again afterwards.
 
-use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _, process::Command};
+use std::net::Ipv4Addr;
 
-use pollux_system_tests::{
-    ADDRESS, SETTLE, TestCluster, Vm, assert_succeeds, exit, in_sync_nodes, wait_for, wait_true,
-};
+use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, Vm, exit, in_sync_nodes, wait_for, wait_true};
 use serde_json::Value;
 
 #[test]
@@ -12,14 +10,7 @@ use serde_json::Value;
 fn guests_shut_down_with_host_and_start_again() {
     let cluster = TestCluster::start(3);
     // Start the daemon as the systemd unit does.
-    let dir = tempfile::tempdir().expect("a directory");
-    let wrapper = dir.path().join("pollux");
-    let script = format!("#!/bin/sh\nPOLLUX_STOP_GUESTS=40s exec {} \"$@\"\n", cluster.program().display());
-    fs::write(&wrapper, script).expect("it can be written");
-    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("it is ours");
-    cluster.install("n1", &wrapper);
-    cluster.stop("n1");
-    cluster.start_node("n1");
+    let _wrapper = cluster.restart_with_variable("n1", "POLLUX_STOP_GUESTS", "40s");
     cluster.wait_healthy();
 
     let guest = cluster.create_vm("web", "n1", ADDRESS, &[]);
@@ -71,9 +62,9 @@ fn protected_guests_shut_down_when_all_hosts_do() {
     let restart_boot = restart.boot_id();
     let _: Vm = cluster.run("n1", "vm protect mail restart").json();
 
-    // A lab stops only one daemon at a time.
-    let daemons: Vec<String> = cluster.nodes().iter().map(|node| cluster.daemon_pid(node).to_string()).collect();
-    assert_succeeds(Command::new("sh").args(["-c", r#"kill "$@""#, "kill"]).args(daemons));
+    for node in cluster.nodes() {
+        cluster.lab().begin_stop(node).unwrap();
+    }
     wait_true("the daemons to exit", || cluster.nodes().iter().all(|node| !cluster.is_running(node)));
 
     cluster.start_all();

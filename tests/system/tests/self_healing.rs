@@ -1,7 +1,10 @@
 //! VMs regain their redundancy, and leave hosts that cannot serve them, without an operator (safety rules 29 and 30).
 
+use pollux_failpoints::safeguard_switches::DisableableSafeguard::PoolFailureCount;
 use pollux_lab::LabPort;
-use pollux_system_tests::{ADDRESS, SETTLE, SMALL_POOL, TestCluster, Vm, exit, wait_for, wait_until};
+use pollux_system_tests::{
+    ADDRESS, FillableTestPool, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, Vm, exit, wait_for, wait_until,
+};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -114,12 +117,9 @@ fn host_that_boots_without_its_uplink_gets_no_protected_vm() {
     assert_eq!(cluster.vm("n3", "web").owner(), "n3");
 }
 
-/// Safety rule 12: the guest must not continue on a disk that has forgotten writes.
-#[test]
-#[ignore = "slow: deploy/test --all"]
-fn guest_reboots_if_its_last_pool_has_lost_writes() {
-    let cluster = TestCluster::start(2);
-    let pool = cluster.reflink_pool("n2");
+/// Shuts down the file system of the only replica of `web` under its writes, and mounts it again. Returns the guest, its
+/// boot ID and its last flushed write.
+fn lose_unflushed_writes(cluster: &TestCluster, pool: &FillableTestPool) -> (TestGuestClient, String, u64) {
     cluster.create_volume_in(SMALL_POOL, "data", "64M", &["n2"]);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     let boot = guest.boot_id();
@@ -131,9 +131,35 @@ fn guest_reboots_if_its_last_pool_has_lost_writes() {
     pool.shut_down();
     cluster.wait_vm("n1", "a pause", |vm| vm.runtime == "paused");
     pool.mount_again();
+    (guest, boot, flushed)
+}
+
+/// Safety rule 12: the guest must not continue on a disk that has forgotten writes.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guest_reboots_if_its_last_pool_has_lost_writes() {
+    let cluster = TestCluster::start(2);
+    let pool = cluster.reflink_pool("n2");
+    let (guest, boot, flushed) = lose_unflushed_writes(&cluster, &pool);
 
     guest.wait_reboot(&boot, SETTLE);
     assert!(guest.adopt_disk(2048) >= flushed);
+    drop(cluster);
+    pool.wait_detached();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn without_counting_pool_failures_a_guest_continues_on_lost_writes() {
+    let cluster = TestCluster::start(2);
+    let _wrapper = cluster.restart_with_variable("n2", "POLLUX_WITHOUT", PoolFailureCount.name());
+    let pool = cluster.reflink_pool("n2");
+    let (guest, boot, _) = lose_unflushed_writes(&cluster, &pool);
+
+    cluster.wait_vm("n1", "the guest to resume", |vm| vm.runtime == "running");
+    assert_eq!(guest.boot_id(), boot);
+    let check = guest.reply_to("DISKCHECK");
+    assert!(check.starts_with("ERR") && check.contains("holds number"), "{check}");
     drop(cluster);
     pool.wait_detached();
 }

@@ -19,11 +19,14 @@ pub enum DisableableSafeguard {
     /// The log's generation check (safety rule 1), without which a [replayed proposal](crate::replayed_proposals) takes
     /// effect.
     Generations,
+    /// The count of a pool's failures, without which a guest continues on a replica that has lost writes (safety rule 12).
+    PoolFailureCount,
 }
 
 impl DisableableSafeguard {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Fence, Self::Leases, Self::HeldOutput, Self::Undoing, Self::Generations];
+    pub const ALL: [Self; 6] =
+        [Self::Fence, Self::Leases, Self::HeldOutput, Self::Undoing, Self::Generations, Self::PoolFailureCount];
 
     /// Its name in the environment variable.
     #[must_use]
@@ -34,6 +37,7 @@ impl DisableableSafeguard {
             Self::HeldOutput => "held-output",
             Self::Undoing => "undoing",
             Self::Generations => "generations",
+            Self::PoolFailureCount => "pool-failure-count",
         }
     }
 }

@@ -7,6 +7,7 @@
 use std::{collections::HashMap, fs, io, path::PathBuf};
 
 use parking_lot::Mutex;
+use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_state::id::PoolId;
 
 /// One file for each pool that has ever failed. All methods block on the disk of the state directory.
@@ -28,6 +29,10 @@ impl PoolFailureCounts {
     }
 
     pub(super) fn increment(&self, pool: PoolId) {
+        if safeguard_switches::is_off(DisableableSafeguard::PoolFailureCount) {
+            return;
+        }
+
         let count = self.get(pool).saturating_add(1);
         self.raised.lock().insert(pool, count);
         if let Err(error) = self.store(pool, count) {
