@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_system_tests::{SETTLE, TestCluster, cli_json::Why, exit, wait_for, wait_until};
+use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, cli_json::Why, exit, wait_for, wait_until};
 use serde_json::Value;
 
 /// The minimum STP forward delay. A new port is blocked for twice this long.
@@ -78,4 +78,21 @@ fn a_host_whose_firewall_drops_bridged_traffic_gets_no_vm() {
     let _: Value = cluster.run("n1", "vm protect web restart").json();
     cluster.kill("n1");
     assert_eq!(cluster.wait_running_elsewhere("n3", "n1"), "n3");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guest_behind_stp_is_reported_until_stp_is_disabled() {
+    let cluster = TestCluster::start(1);
+    run(&cluster, "n1", "ip link set br0 type bridge forward_delay 3000 stp_state 1");
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &[]);
+    cluster.wait_vm("n1", "the blocked port to be reported", |vm| vm.cut_off.is_some());
+
+    // As in docs/hosts.md. The port of the next start is not blocked at all.
+    run(&cluster, "n1", "ip link set br0 type bridge stp_state 0");
+    let _: Value = cluster.run("n1", "vm stop web --force").json();
+    cluster.wait_settled("n1");
+    let _: Value = cluster.run("n1", "vm start web").json();
+    assert_eq!(cluster.wait_settled("n1").cut_off, None);
+    guest.boot_id();
 }

@@ -90,3 +90,34 @@ fn lockstep_fails_over_between_successive_releases() {
     guest.check_memory();
     monitor.finish().assert_nothing_lost(&boot);
 }
+
+#[test]
+#[ignore = "builds the release before this one first: deploy/test --all"]
+fn hosts_can_be_downgraded_until_the_last_one_is_upgraded() {
+    let cluster = start_previous_release();
+    let older = cluster.program();
+    let newer = TestCluster::current_binary();
+    let (guest, boot) = cluster.boot_with_volume("16M", &["n1", "n2"]);
+    guest.start_disk_workload(1024, 50);
+    let level = cluster.status("n1").level;
+    let install = |node, program| {
+        cluster.install(node, program);
+        cluster.restart_keeping_guests(node);
+        cluster.wait_all_alive();
+        guest.wait_disk_progress(SETTLE);
+    };
+
+    // The new version gets to write its log, its replicas and the records of its guests.
+    install("n1", &newer);
+    install("n2", &newer);
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
+    cluster.migrate("n1", "n2");
+    assert_eq!(cluster.status("n1").level, level);
+
+    install("n2", older);
+    install("n1", older);
+    cluster.wait_healthy();
+    cluster.migrate("n1", "n1");
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_disk();
+}

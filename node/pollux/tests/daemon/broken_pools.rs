@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
@@ -20,7 +20,11 @@ struct Disk {
 
 impl Disk {
     fn blank() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::blank_in(&std::env::temp_dir())
+    }
+
+    fn blank_in(parent: &Path) -> Self {
+        let dir = tempfile::tempdir_in(parent).unwrap();
         let device = shell(dir.path(), "truncate --size=320M image; mkdir mount; losetup --find --show image");
         Self { dir, device: device.trim().to_owned() }
     }
@@ -196,4 +200,26 @@ fn hung_pool_is_reported_and_holds_up_no_other() {
     drop(frozen);
     creating.join().unwrap();
     cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn device_whose_mount_hangs_is_used_once_it_responds() {
+    // A loop device hangs while the file system under it is frozen.
+    let below = Disk::mounted("xfs");
+    let disk = Disk::blank_in(&below.path());
+    let mut cluster = TestCluster::with_pool();
+    cluster.retry(&format!("pool add n1:slow {}", disk.device));
+    let content = import(&cluster, "n1:slow");
+
+    cluster.stop("n1");
+    let frozen = below.freeze();
+    cluster.start("n1");
+    wait_until("the reason", || cluster.run("pool list").out, |list| list.contains("is still being mounted"));
+    wait_pool(&cluster, "n1:fast", "ready");
+    cluster.run("volume create other --size 1M --pool n1:fast").success();
+
+    drop(frozen);
+    wait_pool(&cluster, "n1:slow", "ready");
+    assert!(export(&cluster) == content);
 }

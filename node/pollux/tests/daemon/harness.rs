@@ -108,7 +108,7 @@ impl TestCluster {
     }
 
     /// Makes one of three voters the leader. Only the old leader grants its vote at once, so five would not do.
-    fn elect(&self, name: &str) {
+    pub(crate) fn elect(&self, name: &str) {
         self.wait_json("cluster status", |status| status["may_lose"].as_u64() > Some(0));
         let leader = || {
             self.hooks(name).request_campaign().unwrap();

@@ -15,7 +15,7 @@ use pollux_state::id::NodeId;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers::FORWARD};
 use serde_json::{Value, json};
 
-use crate::harness::{TIMEOUT, TestCluster};
+use crate::harness::{TIMEOUT, TestCluster, wait_until};
 
 /// n1 and n2 run VMs, w3 votes.
 fn with_witness() -> TestCluster {
@@ -41,6 +41,27 @@ fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
     cluster.wait_json("vm show web", |web| web["at_risk"] == false);
     cluster.kill("n2");
     cluster.wait_json("vm show web", |web| web["node"] == "n1" && web["runtime"] == "running");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn witness_gives_up_the_leadership_when_it_restarts() {
+    let mut cluster = with_witness();
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
+    cluster.run("vm protect web restart").success();
+    let generation = cluster.json("vm show web")["generation"].clone();
+    cluster.elect("w3");
+    let status = || cluster.run("cluster status").out;
+    wait_until("the advice", status, |status| status.contains("`systemctl restart pollux` on w3"));
+
+    cluster.stop_keeping_guests("w3");
+    cluster.stop("w3");
+    cluster.start("w3");
+    cluster.wait_healthy();
+
+    assert_ne!(cluster.json("cluster status")["leader"], "w3");
+    let web = cluster.json("vm show web");
+    assert!(web["runtime"] == "running" && web["generation"] == generation, "{web}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The procedures of docs/upgrades.md, with OpenSSH between the hosts. Each node's `sshd` listens in its own network
+//! The procedures of docs/upgrades.md and docs/hosts.md that need OpenSSH. Each node's `sshd` listens in its own network
 //! namespace. Only `systemctl` is a stand-in: it has this test restart the node.
 
 use std::{
@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use pollux_lab::CLIENT_ADDRESS;
 use pollux_system_tests::{ADDRESS, TestCluster, Vm, assert_succeeds, wait_for, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -112,7 +113,7 @@ impl SshCluster {
             AuthorizedKeysFile {dir}/user.pub
             StrictModes no
             PidFile none
-            SetEnv NODE={node} POLLUX_SOCKET={socket} PATH={dir}/bin:{programs}:/usr/bin:/bin
+            SetEnv NODE={node} PATH={dir}/bin:{programs}:/usr/bin:/bin
             ForceCommand SSH_SESSION=$PPID exec sh -c "$SSH_ORIGINAL_COMMAND"
             "#
         );
@@ -121,7 +122,8 @@ impl SshCluster {
         // Its users and its directory in /run exist only in its mount namespace.
         let script = format!(
             "mount --bind {dir}/passwd /etc/passwd
-            mkdir {dir}/run-{node} {dir}/run-{node}/sshd {dir}/run-{node}/pollux-lab
+            mkdir {dir}/run-{node} {dir}/run-{node}/sshd {dir}/run-{node}/pollux-lab {dir}/run-{node}/pollux
+            ln -s {socket} {dir}/run-{node}/pollux/api.sock
             mount --rbind /run/pollux-lab {dir}/run-{node}/pollux-lab
             mount --rbind {dir}/run-{node} /run
             LD_LIBRARY_PATH={root}/usr/lib/x86_64-linux-gnu exec {root}/usr/sbin/sshd -D -e -f {dir}/sshd-{node}"
@@ -133,16 +135,20 @@ impl SshCluster {
         self.dir.path().join(name)
     }
 
+    /// A `PATH` with this cluster's `ssh` and `pollux`.
+    fn search_path(&self) -> String {
+        let programs = self.cluster.program().parent().unwrap().display();
+        format!("{}:{programs}:{}", self.path("bin").display(), env::var("PATH").unwrap())
+    }
+
     /// Runs `cluster upgrade` on n1, and does what it asks of systemd.
     fn upgrade(&self, flags: &[&str]) -> Upgrade {
         fs::write(self.path("upgraded"), "").unwrap();
         let run = format!("echo $NODE >> {}", self.path("upgraded").display());
         let args = ["cluster", "upgrade", "--via", "n1,n2,n3", "--timeout", "2m", "--run", &run];
         let mut command = self.cluster.command("n1", &[&args, flags].concat());
-        let programs = self.cluster.program().parent().unwrap().display();
-        let path = format!("{}:{programs}:{}", self.path("bin").display(), env::var("PATH").unwrap());
         let output = File::create(self.path("output")).unwrap();
-        command.env("PATH", path).env("XDG_STATE_HOME", self.path("state"));
+        command.env("PATH", self.search_path()).env("XDG_STATE_HOME", self.path("state"));
         let mut process = Process(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
 
         let output = || fs::read_to_string(self.path("output")).unwrap();
@@ -225,4 +231,32 @@ fn upgrade_that_would_stop_a_vm_is_refused_before_it_begins() {
 
     let _: Vm = cluster.run("n1", "vm place web --only-on n2").json();
     assert_refused(&["--drain"], "n2 cannot be drained: VM web");
+}
+
+#[test]
+#[ignore = "downloads sshd: deploy/test --all"]
+fn monthly_exercise_passes_from_outside_the_cluster() {
+    let hosts = SshCluster::start();
+    let cluster = &hosts.cluster;
+    let outside = cluster.host("lan");
+    assert_succeeds(&mut outside.command(&["ip", "route", "add", "10.77.0.0/24", "dev", "lan0"]));
+    for node in NODES {
+        let client = CLIENT_ADDRESS.to_string();
+        assert_succeeds(&mut cluster.host(node).command(&["ip", "route", "add", &client, "dev", "br0"]));
+    }
+    let (guest, boot) = cluster.boot_vm("n1");
+    let _: Vm = cluster.run("n1", "vm protect web restart").json();
+    cluster.wait_healthy();
+
+    // The manual's commands, with this VM's address. Only systemd would undo a `kill`, which `real_host` tests.
+    let (_, section) = include_str!("../../../docs/hosts.md").split_once("## A monthly exercise").unwrap();
+    let commands = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).unwrap();
+    let commands = commands.replace("192.0.2.20:22", &format!("{ADDRESS}:7000")).replace(r#""kill""#, r#""cut""#);
+    let mut shell = outside.command(&["sh", "-ec", &commands]);
+    let output = shell.env("PATH", hosts.search_path()).current_dir(hosts.dir.path()).output().unwrap();
+
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains("web restarts on") && report.contains("PASS"), "{output:?}");
+    assert_ne!(guest.boot_id(), boot);
+    assert!(cluster.run("n2", "chaos list").json::<Value>()["permission"].is_null());
 }
