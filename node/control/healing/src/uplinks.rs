@@ -139,6 +139,14 @@ impl UplinkTracker {
         self.bridges_with(|uplink| uplink.last.connected().is_some())
     }
 
+    /// The earliest time at which an uplink counts as lost, if its carrier stays away. Clients wait for a sample then.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<u64> {
+        let undecided =
+            self.bridges.values().filter(|uplink| !uplink.is_lost && uplink.last.connected() == Some(false));
+        undecided.map(|uplink| uplink.reconfiguring_until.max(uplink.since + NO_CARRIER_MS)).min()
+    }
+
     /// True if the uplink of this bridge is lost, and still down.
     #[must_use]
     pub fn is_down(&self, bridge: &str) -> bool {
@@ -184,6 +192,21 @@ mod tests {
             assert!(!host.is_lost_after(DOWN, 1_400));
         }
         assert!(host.is_lost_after(DOWN, 400));
+    }
+
+    #[test]
+    fn uplink_is_lost_at_its_deadline() {
+        let mut host = Host::default();
+        host.is_lost_after(UP, 1_000);
+        assert_eq!(host.tracker.next_deadline(), None);
+        host.is_lost_after(DOWN, 200);
+        let deadline = host.tracker.next_deadline().unwrap();
+
+        for (now, is_lost) in [(deadline - 1, false), (deadline, true)] {
+            host.now = now - 200;
+            assert_eq!(host.is_lost_after(DOWN, 200), is_lost);
+        }
+        assert_eq!(host.tracker.next_deadline(), None);
     }
 
     #[test]

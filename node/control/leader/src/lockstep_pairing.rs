@@ -42,6 +42,9 @@ const RETRY_MS: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 60_000;
 /// Backoff when no node could take the copy, in milliseconds.
 const NO_CANDIDATE_RETRY_MS: u64 = 5_000;
+/// The time for which a pair that has just changed is left alone. Its guest may have resumed on a new host, with cold
+/// caches and clients that are waiting, and the copy to a successor would compete with it.
+const WARM_UP: Duration = Duration::from_secs(2);
 /// Time after which a pair no longer counts as a failure when it ends, in milliseconds.
 const STEADY_MS: u64 = 30_000;
 
@@ -77,6 +80,9 @@ impl LockstepPairingAttempts {
                 let since = self.pair.filter(|_| pair.protects).map_or(now, |(.., since)| since);
                 self.pair = Some((pair.op, pair.secondary.node, since));
                 self.replacement_wait = None;
+                if pair.protects {
+                    self.not_before = self.not_before.max(Some(now + WARM_UP));
+                }
             }
             let successor = vm.successor.filter(|it| it.of == PairRole::Secondary).map(|it| it.to.node);
             if let Some(waiting) = self.replacement_wait.as_mut().filter(|_| successor.is_some()) {

@@ -21,7 +21,7 @@ use crate::{
     daemon_context::DaemonContext,
 };
 
-/// Interval between samples.
+/// Longest interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The content of [`Command::ReportUplinks`].
@@ -60,6 +60,7 @@ async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
             expected = distinct(others.flat_map(|node| &node.uplinked_bridges));
         }
 
+        let mut pause = SAMPLE_INTERVAL;
         match sample_bridges(&in_use).await {
             Ok(samples) => {
                 let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -68,10 +69,13 @@ async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
                 // An entry with too many bridges would be refused, and the lost ones with it.
                 let present = uplinks.present().into_iter().take(BRIDGES_MAX).collect();
                 reports.send_replace(UplinkReport { lost: uplinks.lost(), present });
+                if let Some(deadline) = uplinks.next_deadline() {
+                    pause = pause.min(Duration::from_millis(deadline.saturating_sub(now)));
+                }
             }
             Err(error) => tracing::debug!(%error, "cannot determine the uplinks of the bridges"),
         }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
