@@ -117,6 +117,34 @@ fn host_that_boots_without_its_uplink_gets_no_protected_vm() {
     assert_eq!(cluster.vm("n3", "web").owner(), "n3");
 }
 
+/// As during a snapshot of the volume under it.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn frozen_pool_stalls_neither_its_host_nor_the_guest() {
+    let cluster = TestCluster::start(3);
+    let pool = cluster.reflink_pool("n1");
+    cluster.add_pool("n2", SMALL_POOL);
+    cluster.create_volume_in(SMALL_POOL, "data", "64M", &["n1", "n2"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+    let boot = guest.boot_id();
+    let _: Vm = cluster.run("n1", "vm protect web restart").json();
+    guest.start_disk_workload(2048, 100);
+    guest.wait_disk_progress(SETTLE);
+
+    let frozen = pool.freeze();
+    let status = || cluster.run("n3", "cluster status").out;
+    wait_until("the pool to be reported", status, |status| status.contains("has not responded"));
+    guest.wait_disk_progress(SETTLE);
+    assert_eq!(cluster.node("n3", "n1").health, "alive");
+
+    drop(frozen);
+    cluster.wait_in_sync("n3", "data", &["n1", "n2"]);
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_disk();
+    drop(cluster);
+    pool.wait_detached();
+}
+
 /// Shuts down the file system of the only replica of `web` under its writes, and mounts it again. Returns the guest, its
 /// boot ID and its last flushed write.
 fn lose_unflushed_writes(cluster: &TestCluster, pool: &FillableTestPool) -> (TestGuestClient, String, u64) {

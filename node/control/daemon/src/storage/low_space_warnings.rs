@@ -39,7 +39,8 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
         let todo = if state.volumes_in(*pool).next().is_none() {
             format!("repair its disk, or remove it: `pollux pool remove {place}`")
         } else {
-            "check that host's disks and its kernel log; the pool is used again as soon as it works".to_owned()
+            "check that host's disks and its kernel log; the pool is used again as soon as it works. If it hangs, drain the \
+             host before you restart its daemon".to_owned()
         };
         problems.push(
             Problem::new(ProblemCode::PoolFailed, format!("pool {place} cannot be used: {why}"), todo).pools([place]),

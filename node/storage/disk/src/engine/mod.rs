@@ -3,9 +3,9 @@
 //! [`UringEngine`] submits jobs through `io_uring`; [`ThreadPoolIoEngine`] uses a small thread pool;
 //! [`HybridIoEngine`] combines them; [`DirectIoEngine`] bypasses the page cache.
 //!
-//! Each engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
-//! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
-//! on the runtime's threads.
+//! Each engine belongs to one replica, which pushes jobs and polls for completions. The caller reads cached data
+//! inline ([`read_nowait`]), which never blocks the runtime's threads. It must not write that way: even with
+//! `RWF_NOWAIT`, a write waits for a frozen file system.
 
 mod direct;
 mod hybrid;
@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use rustix::{
     fs::{FallocateFlags, FlockOperation, flock},
-    io::{Errno, IoSlice, IoSliceMut, ReadWriteFlags, preadv2, pwritev2},
+    io::{Errno, IoSliceMut, ReadWriteFlags, preadv2},
 };
 
 use self::{direct::DirectIoEngine, hybrid::HybridIoEngine, threads::ThreadPoolIoEngine, uring::UringEngine};
@@ -151,11 +151,6 @@ pub(crate) enum NowaitIoResult {
 pub(crate) fn read_nowait(file: &File, offset: u64, buffer: &mut [u8]) -> NowaitIoResult {
     let wanted = buffer.len();
     classify(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT), wanted)
-}
-
-/// Writes `data` at `offset` into the page cache if that needs no waiting.
-pub(crate) fn write_nowait(file: &File, offset: u64, data: &[u8]) -> NowaitIoResult {
-    classify(pwritev2(file, &[IoSlice::new(data)], offset, ReadWriteFlags::NOWAIT), data.len())
 }
 
 fn classify(result: Result<usize, Errno>, wanted: usize) -> NowaitIoResult {

@@ -41,10 +41,7 @@ use crate::{
     allocation_map::AllocationMap,
     block_backend::{BlockBackend, DiskOp, DiskOpCompletion, DiskOpTag},
     buffer_pool::BufferPool,
-    engine::{
-        self, FileOp, IoEngine, IoEngineKind, IoJob, IoJobResult, NowaitIoResult, ReplicaDataFile, read_nowait,
-        write_nowait,
-    },
+    engine::{self, FileOp, IoEngine, IoEngineKind, IoJob, IoJobResult, NowaitIoResult, ReplicaDataFile, read_nowait},
     faults::FaultInjectingIoEngine,
 };
 
@@ -62,8 +59,6 @@ pub struct Replica {
     size: u64,
     /// True unless the file system has refused to read without waiting.
     nowait_reads: bool,
-    /// The same for writes: XFS and btrfs support it, ext4 does not.
-    nowait_writes: bool,
     failure_recorded: bool,
     finished: Vec<IoJobResult>,
 }
@@ -90,7 +85,6 @@ impl Replica {
             location,
             size,
             nowait_reads: is_cached,
-            nowait_writes: is_cached,
             failure_recorded: false,
             finished: Vec::new(),
         })
@@ -115,25 +109,16 @@ impl Replica {
         }
     }
 
-    /// Performs a job if that needs no waiting; otherwise returns it.
+    /// Performs a read if that needs no waiting; otherwise returns the job.
     fn try_nowait(&mut self, mut job: IoJob) -> Result<IoJobResult, IoJob> {
-        if self.engine.is_active() {
+        let FileOp::Read { offset, buffer } = &mut job.op else { return Err(job) };
+        if self.engine.is_active() || !self.nowait_reads || buffer.len() > NOWAIT_BYTES_MAX {
             return Err(job);
         }
-        let (tried, supported) = match &mut job.op {
-            FileOp::Read { offset, buffer } if self.nowait_reads && buffer.len() <= NOWAIT_BYTES_MAX => {
-                (read_nowait(&self.file.data, *offset, buffer), &mut self.nowait_reads)
-            }
-            FileOp::Write { offset, data } if self.nowait_writes && data.len() <= NOWAIT_BYTES_MAX => {
-                (write_nowait(&self.file.data, *offset, data), &mut self.nowait_writes)
-            }
-            FileOp::Read { .. } | FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => {
-                return Err(job);
-            }
-        };
-        match tried {
+
+        match read_nowait(&self.file.data, *offset, buffer) {
             NowaitIoResult::Done => return Ok(job.finish(Ok(()))),
-            NowaitIoResult::Unsupported => *supported = false,
+            NowaitIoResult::Unsupported => self.nowait_reads = false,
             NowaitIoResult::WouldBlock => {}
         }
         Err(job)
