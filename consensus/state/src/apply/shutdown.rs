@@ -35,14 +35,17 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn shut_down_cluster(&mut self) -> ApplyResult {
-        // Every host may ask when its UPS runs low. Only the first request counts, so that none awaits fewer hosts.
-        if matches!(self.state.shutdowns.phase(), Some(ShutdownPhase::Requested { .. })) {
-            return Ok(ApplyOutcome::Done);
-        }
+        // Every host may ask when its UPS runs low, and a later request must not await fewer hosts. But after some have
+        // restarted, the power has failed again: they have to restart once more, and the wait for the others starts over.
+        let mut hosts = match self.state.shutdowns.phase() {
+            Some(ShutdownPhase::Requested { restarted, .. }) if restarted.is_empty() => return Ok(ApplyOutcome::Done),
+            Some(ShutdownPhase::Requested { hosts, .. }) => hosts.clone(),
+            Some(ShutdownPhase::QuorumEnding | ShutdownPhase::Starting { .. }) | None => BTreeSet::new(),
+        };
 
         let down = &self.state.availability.down;
         let is_up = |node: &&Node| node.incarnation != Incarnation::default() && !down.contains(&node.id);
-        let hosts = self.state.hosts().filter(is_up).map(|node| node.id).collect();
+        hosts.extend(self.state.hosts().filter(is_up).map(|node| node.id));
         self.enter_shutdown_phase(ShutdownPhase::Requested { hosts, restarted: BTreeSet::new() });
         self.event(EventSubject::default(), "the cluster is being shut down: all guests shut down");
         Ok(ApplyOutcome::Done)

@@ -44,6 +44,21 @@ fn cluster_shutdown_keeps_vms_off_until_their_priority_is_due() {
 }
 
 #[test]
+fn second_shutdown_waits_for_all_hosts_again() {
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
+    cluster.accept(N1, Command::ShutDownCluster {});
+    let first = cluster.state.shutdowns.clone();
+    cluster.accept(N2, Command::ShutDownCluster {});
+    assert_eq!(cluster.state.shutdowns, first, "each host may ask");
+
+    restart_upgraded(&mut cluster, N2);
+    let late = resume(&cluster, None);
+    cluster.accept(N2, Command::ShutDownCluster {});
+    assert_eq!(cluster.state.shutdowns.phase(), first.phase());
+    cluster.refuse_with(N3, late, "another phase");
+}
+
+#[test]
 fn late_resume_does_not_end_the_next_shutdown() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.accept(N2, END_QUORUM);

@@ -12,7 +12,8 @@ use crate::{
     name_list_format::format_names,
 };
 
-const REQUESTED_ADVICE: &str = "the VMs start when the hosts have restarted. To start them now: `pollux cluster start`";
+const REQUESTED_ADVICE: &str = "the VMs start when all hosts have restarted, or five minutes after half of them have. To \
+    start them now: `pollux cluster start`";
 const QUORUM_ADVICE: &str = "start the hosts again; the VMs start when a majority of the voters is back";
 
 impl DaemonApiService {

@@ -281,7 +281,9 @@ async fn uplink_blockers(daemon: &DaemonContext, spec: &VmSpec, from: &Node, to:
 pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Blocker> {
     let what = match (&vm.display_phase(), state.queued_migration(vm.id)) {
         (_, Some(waiting)) => format!("operation {waiting} is waiting to migrate it"),
-        (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredVmState::Running => "it is starting".into(),
+        (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredVmState::Running => {
+            if state.is_start_deferred(vm) { "it waits for the end of a shutdown" } else { "it is starting" }.into()
+        }
         (VmOwnershipPhase::Stopped { .. }, None) if vm.home == to.id => "it is there already, stopped".into(),
         (VmOwnershipPhase::Stopped { .. }, None) => return None,
         (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, None) => {
