@@ -57,7 +57,9 @@ pub use never_ran_markers::GuestNeverRanMarkers;
 pub use pollux_memory::HostMemory;
 pub use pollux_qemu::VncConnection;
 pub use replicated_log::ReplicatedLog;
-pub use vm_admission_check::{FIRMWARE, MTU, NETWORK, TPM, VLAN, VmNetworkWarnings, check_firewall};
+pub use vm_admission_check::{
+    FIRMWARE, MTU, NETWORK, TPM, VLAN, VmNetworkWarnings, check_firewall, find_missing_vlans,
+};
 pub use wall_clock::{WallClock, host_ms};
 pub use witness_platform::WitnessPlatform;
 

@@ -9,7 +9,10 @@ use pollux_api::Blocker;
 use pollux_memory::HostMemory;
 use pollux_net::{BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
 use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities, qemu_version};
-use pollux_state::vm::{Nic, VmSpec};
+use pollux_state::{
+    id::MacAddr,
+    vm::{Nic, VmSpec},
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -160,6 +163,27 @@ fn bridge_blockers(nics: &[Nic]) -> Vec<Blocker> {
 /// The VLANs of a NIC's port.
 pub(crate) fn vlans(nic: &Nic) -> VlanConfig {
     VlanConfig { untagged: nic.vlan, tagged: nic.trunk.ranges().collect() }
+}
+
+/// The NICs whose bridge does not carry their VLANs out of this host, each with the reason.
+pub async fn find_missing_vlans(mut nics: Vec<Nic>) -> BTreeMap<MacAddr, String> {
+    nics.retain(|nic| !vlans(nic).is_empty());
+    if nics.is_empty() {
+        return BTreeMap::new();
+    }
+
+    // Hundreds of NICs share a few settings, and each check lists all interfaces.
+    nics.sort_by(|one, other| (&one.bridge, one.vlan).cmp(&(&other.bridge, other.vlan)));
+    let mut missing = BTreeMap::new();
+    for alike in nics.chunk_by(|one, other| one.bridge == other.bridge && vlans(one) == vlans(other)) {
+        let first = alike[0].clone();
+        match rtnl_lock_offload::run(move || pollux_net::check_vlans(&first.bridge, &vlans(&first))).await {
+            Ok(None) => {}
+            Ok(Some(problem)) => missing.extend(alike.iter().map(|nic| (nic.mac, problem.to_string()))),
+            Err(error) => tracing::debug!(%error, "cannot determine the VLANs of a bridge"),
+        }
+    }
+    missing
 }
 
 fn vlan_blocker(nic: &Nic) -> Option<Blocker> {

@@ -1,6 +1,7 @@
 //! The shared state of a running daemon, built in `run`.
 
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, OnceLock, Weak},
@@ -16,7 +17,10 @@ use pollux_image::QemuImg;
 use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint};
 use pollux_pools::NodeStorage;
 use pollux_raft::Consensus;
-use pollux_state::{ClusterState, id::NodeId};
+use pollux_state::{
+    ClusterState,
+    id::{MacAddr, NodeId},
+};
 use pollux_state_dir::dir::StateDir;
 use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::sync::{SetOnce, watch};
@@ -47,6 +51,8 @@ pub(crate) struct DaemonContext {
     pub(crate) metrics: PrometheusHandle,
     pub(crate) usage_history: Mutex<UsageHistory>,
     pub(crate) uplinks: Mutex<UplinkTracker>,
+    /// The NICs of local guests whose VLANs no uplink carries, each with the reason.
+    pub(crate) nics_without_vlans: Mutex<BTreeMap<MacAddr, String>>,
     pub(crate) image_tool: QemuImg,
     pub(crate) backups: NodeBackups,
     pub(crate) transfers: ImportExportJobs,

@@ -6,6 +6,8 @@ use alloc::{
     string::String,
 };
 
+use pollux_state::{ClusterState, id::NodeId, node::Node};
+
 /// The time without carrier after which an uplink is lost. It is longer than the reset of a NIC, and leaves a failover
 /// time to finish before TCP's fourth retransmission, after 3 s.
 const NO_CARRIER_MS: u64 = 1_500;
@@ -16,6 +18,35 @@ const RECONFIGURING_MS: u64 = 10_000;
 const FLAPPING_MS: u64 = 5_000;
 /// The time for which an uplink must be connected to count as stable. Only then does its host get VMs again.
 const STABLE_MS: u64 = 30_000;
+
+/// The time in which the other hosts report the uplinks of a bridge that has come into use.
+const FIRST_REPORTS_MS: u64 = 10_000;
+
+/// The uplinks of the other hosts, which tell a missing uplink from a host-only bridge.
+#[derive(Debug, Clone, Default)]
+pub struct PeerUplinks {
+    /// The bridges that have an uplink on any other host.
+    on_any: BTreeSet<String>,
+    /// Those that have one on most of the other hosts with such a bridge.
+    on_most: BTreeSet<String>,
+}
+
+impl PeerUplinks {
+    /// Those of all hosts but `me`.
+    #[must_use]
+    pub fn of(state: &ClusterState, me: NodeId) -> Self {
+        let others = || state.hosts().filter(move |node| node.id != me);
+        let names: BTreeSet<&String> = others().flat_map(|node| &node.uplinked_bridges).collect();
+        let is_on_most = |bridge: &&String| {
+            let with = others().filter(|node| node.uplinked_bridges.contains(*bridge));
+            let lacks_uplink =
+                |node: &&Node| node.facts.bridges.contains(*bridge) && !node.uplinked_bridges.contains(*bridge);
+            with.count() > others().filter(lacks_uplink).count()
+        };
+        let on_most = names.iter().copied().filter(is_on_most).cloned().collect();
+        Self { on_any: names.into_iter().cloned().collect(), on_most }
+    }
+}
 
 /// The uplink of a bridge at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +80,9 @@ struct Uplink {
     since: u64,
     /// True if this daemon has seen it with an uplink.
     had_port: bool,
+    first_sampled_at: u64,
+    /// True if another host had an uplink on it when this daemon began to watch it.
+    was_expected_at_first: bool,
     /// Until then a loss of carrier is put down to a change of the MTU.
     reconfiguring_until: u64,
     /// The time without carrier since it was last stable.
@@ -57,7 +91,7 @@ struct Uplink {
 }
 
 impl Uplink {
-    /// `is_expected`: other hosts have an uplink on this bridge.
+    /// `is_expected`: by the other hosts, this bridge should have an uplink.
     fn update(&mut self, now: u64, sample: UplinkSample, is_expected: bool) {
         if let (UplinkSample::Port { mtu: old, .. }, UplinkSample::Port { mtu: new, .. }) = (self.last, sample)
             && old != new
@@ -103,13 +137,13 @@ pub struct UplinkTracker {
 }
 
 impl UplinkTracker {
-    /// Records a sample of each bridge that VMs use. `expected` are those that have an uplink on another host. `reported`
-    /// are those that the log has as lost here, which matters after a restart of the daemon.
+    /// Records a sample of each bridge that VMs use. `reported` are those that the log has as lost here, which matters
+    /// after a restart of the daemon.
     pub fn update(
         &mut self,
         now: u64,
         samples: &BTreeMap<String, UplinkSample>,
-        expected: &BTreeSet<String>,
+        peers: &PeerUplinks,
         reported: &BTreeSet<String>,
     ) {
         self.bridges.retain(|bridge, _| samples.contains_key(bridge));
@@ -119,11 +153,18 @@ impl UplinkTracker {
                 sampled_at: now,
                 since: now,
                 had_port: false,
+                first_sampled_at: now,
+                was_expected_at_first: false,
                 reconfiguring_until: 0,
                 downtime_ms: 0,
                 is_lost: reported.contains(bridge),
             });
-            uplink.update(now, *sample, expected.contains(bridge));
+
+            // A port that one host adds later does not cut the others off: their VMs reach each other as before.
+            let is_on_any = peers.on_any.contains(bridge);
+            uplink.was_expected_at_first |= is_on_any && now < uplink.first_sampled_at + FIRST_REPORTS_MS;
+            let is_expected = peers.on_most.contains(bridge) || (is_on_any && uplink.was_expected_at_first);
+            uplink.update(now, *sample, is_expected);
         }
     }
 
@@ -170,7 +211,7 @@ mod tests {
     struct Host {
         tracker: UplinkTracker,
         now: u64,
-        expected: BTreeSet<String>,
+        peers: PeerUplinks,
     }
 
     impl Host {
@@ -178,7 +219,7 @@ mod tests {
         fn is_lost_after(&mut self, sample: UplinkSample, ms: u64) -> bool {
             for _ in 0..ms / 200 {
                 self.now += 200;
-                self.tracker.update(self.now, &[("br0".into(), sample)].into(), &self.expected, &BTreeSet::new());
+                self.tracker.update(self.now, &[("br0".into(), sample)].into(), &self.peers, &BTreeSet::new());
             }
             !self.tracker.lost().is_empty()
         }
@@ -249,11 +290,22 @@ mod tests {
         let mut host = Host::default();
         assert!(!host.is_lost_after(NoPort, 60_000));
 
-        host.expected.insert("br0".into());
+        host.peers.on_any.insert("br0".into());
+        assert!(!host.is_lost_after(NoPort, 60_000), "one host has added a port");
+
+        host.peers.on_most.insert("br0".into());
         assert!(host.is_lost_after(NoPort, 200));
         assert!(!host.is_lost_after(NoBridge, 60_000));
 
-        host.expected.clear();
+        host.peers = PeerUplinks::default();
         assert!(!host.is_lost_after(NoPort, 200));
+    }
+
+    #[test]
+    fn one_other_host_with_an_uplink_is_enough_when_the_daemon_starts() {
+        let mut host = Host::default();
+        assert!(!host.is_lost_after(NoPort, 2_000));
+        host.peers.on_any.insert("br0".into());
+        assert!(host.is_lost_after(NoPort, 60_000));
     }
 }

@@ -1,9 +1,7 @@
 //! The uplink of each host's bridge, watched by the real tracker. A lost uplink must reach the log in time, and a short
 //! loss of carrier must not reach it at all.
 
-use std::collections::BTreeSet;
-
-use pollux_healing::uplinks::{UplinkSample, UplinkTracker};
+use pollux_healing::uplinks::{PeerUplinks, UplinkSample, UplinkTracker};
 use pollux_state::{Command, id::NodeId};
 
 use super::{HealingFaultKind, HealingMilestone, model::HealingWorld};
@@ -90,11 +88,10 @@ impl HealingWorld {
     }
 
     fn sample_uplink(&mut self, node: NodeId, now: u64) -> Result<(), String> {
-        let others = self.state.nodes.values().filter(|other| other.id != node);
-        let expected: BTreeSet<String> = others.flat_map(|other| other.uplinked_bridges.clone()).collect();
+        let peers = PeerUplinks::of(&self.state, node);
         let reported = &self.state.nodes[&node];
         let Some(uplink) = self.uplinks.get_mut(&node) else { return Ok(()) };
-        uplink.tracker.update(now, &[(BRIDGE.into(), uplink.sample(now))].into(), &expected, &reported.lost_uplinks);
+        uplink.tracker.update(now, &[(BRIDGE.into(), uplink.sample(now))].into(), &peers, &reported.lost_uplinks);
         uplink.is_settled = now >= uplink.until + RECOVERY_MS_MAX;
 
         let lost = uplink.tracker.lost();

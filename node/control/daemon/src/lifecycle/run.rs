@@ -465,6 +465,7 @@ async fn open_daemon(
         metrics,
         usage_history: parking_lot::Mutex::default(),
         uplinks: parking_lot::Mutex::default(),
+        nics_without_vlans: parking_lot::Mutex::default(),
         image_tool: QemuImg {
             program: QEMU_IMG.into(),
             identity: config.users.for_image_tool(),

@@ -7,12 +7,13 @@ use std::{
 };
 
 use pollux_api::{Problem, ProblemCode};
-use pollux_healing::uplinks::UplinkSample;
+use pollux_healing::uplinks::{PeerUplinks, UplinkSample};
 use pollux_net::{BridgeUplink, rtnl_lock_offload};
 use pollux_state::{
     ClusterState, Command,
     feature_level::{HEALING_SINCE, UPLINK_INVENTORY_SINCE},
     limits::BRIDGES_MAX,
+    vm::Nic,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -23,6 +24,8 @@ use crate::{
 
 /// Longest interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between checks of the uplinks' VLANs.
+const VLAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The content of [`Command::ReportUplinks`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,7 +39,7 @@ pub(crate) async fn run(daemon: &DaemonContext) {
     if !daemon.is_witness() {
         // A report may wait for a quorum, and sampling must not.
         let (sender, receiver) = watch::channel(UplinkReport::default());
-        tokio::join!(sample(daemon, sender), report(daemon, receiver));
+        tokio::join!(sample(daemon, sender), report(daemon, receiver), watch_vlans(daemon));
     }
 }
 
@@ -49,15 +52,14 @@ fn last_report(daemon: &DaemonContext) -> UplinkReport {
 async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
     let started = Instant::now();
     let mut in_use = BTreeSet::new();
-    let mut expected = BTreeSet::new();
+    let mut peers = PeerUplinks::default();
     let mut applied = daemon.consensus.watch();
     applied.mark_changed();
     loop {
         if applied.has_changed().unwrap_or_default() {
             let state = applied.borrow_and_update().state.clone();
             in_use = distinct(state.vms.values().flat_map(|vm| vm.spec.connected_nics()).map(|nic| &nic.bridge));
-            let others = state.hosts().filter(|node| node.id != daemon.identity.node());
-            expected = distinct(others.flat_map(|node| &node.uplinked_bridges));
+            peers = PeerUplinks::of(&state, daemon.identity.node());
         }
 
         let mut pause = SAMPLE_INTERVAL;
@@ -65,7 +67,7 @@ async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
             Ok(samples) => {
                 let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let mut uplinks = daemon.uplinks.lock();
-                uplinks.update(now, &samples, &expected, &last_report(daemon).lost);
+                uplinks.update(now, &samples, &peers, &last_report(daemon).lost);
                 // An entry with too many bridges would be refused, and the lost ones with it.
                 let present = uplinks.present().into_iter().take(BRIDGES_MAX).collect();
                 reports.send_replace(UplinkReport { lost: uplinks.lost(), present });
@@ -112,6 +114,18 @@ async fn report(daemon: &DaemonContext, mut reports: watch::Receiver<UplinkRepor
         if let Err(error) = propose(daemon, daemon.minter().next_id(), command).await {
             tracing::debug!(%error, "cannot report the state of the uplinks");
         }
+    }
+}
+
+/// Finds the local guests' NICs whose VLANs no uplink carries. A port loses its VLANs when it is attached again.
+async fn watch_vlans(daemon: &DaemonContext) {
+    loop {
+        tokio::time::sleep(VLAN_INTERVAL).await;
+        let state = daemon.applied();
+        let nics = state.vms_owned_by(daemon.identity.node()).flat_map(|vm| vm.spec.connected_nics());
+        let nics: Vec<Nic> = nics.cloned().collect();
+        drop(state);
+        *daemon.nics_without_vlans.lock() = pollux_agent::find_missing_vlans(nics).await;
     }
 }
 

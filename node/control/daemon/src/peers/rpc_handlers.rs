@@ -253,8 +253,12 @@ fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
             .vms
             .get(&vm)
             .filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == daemon.identity.node()))?;
-        let nic = vm.spec.connected_nics().find(|nic| daemon.uplinks.lock().is_down(&nic.bridge))?;
-        Some(format!("{}: its bridge {} has lost its uplink", nic.mac, nic.bridge))
+        vm.spec.connected_nics().find_map(|nic| {
+            if daemon.uplinks.lock().is_down(&nic.bridge) {
+                return Some(format!("{}: its bridge {} has lost its uplink", nic.mac, nic.bridge));
+            }
+            daemon.nics_without_vlans.lock().get(&nic.mac).map(|reason| format!("{}: {reason}", nic.mac))
+        })
     })
 }
 
