@@ -91,7 +91,7 @@ pub(crate) enum RepoSubcommand {
     Prune {
         #[command(flatten)]
         repository: RepositoryName,
-        /// Delete the data at once. A restore from this repository in another cluster may pause.
+        /// Delete the data at once, and rewrite every pack that has some. A restore from this repository in another cluster may pause.
         #[arg(long)]
         now: bool,
         #[command(flatten)]

@@ -21,6 +21,7 @@ use crate::{
     lock::{LockMode, RepositoryLock},
     pack_writer::PackWriter,
     repository::Repository,
+    verify::VerifyReport,
 };
 
 const DEFINITION_BYTES_MAX: usize = 1 << 20;
@@ -33,6 +34,8 @@ pub struct BackupWriter {
     packs: PackWriter,
     disks: BTreeMap<String, Mutex<ChunkMap>>,
     files: BTreeMap<String, (Id, u64)>,
+    /// The findings of the verification that damage has made necessary.
+    found_damage: Option<VerifyReport>,
     lock: RepositoryLock,
 }
 
@@ -51,10 +54,13 @@ impl Repository {
     /// [`RepositoryError::Locked`], a damaged index, or a failure of the storage.
     pub fn begin_backup(&self) -> Result<BackupWriter, RepositoryError> {
         let lock = self.lock(LockMode::Shared)?;
+        // Lost packs must leave the index, or this backup would share their chunks instead of sending them.
+        let found_damage = if self.lacks_indexed_packs()? { Some(self.verify(0)?) } else { None };
+
         let mut index_files = BTreeSet::new();
         let blobs = load_index(self, &mut index_files)?;
         let (packs, disks, files) = (PackWriter::new(self), BTreeMap::new(), BTreeMap::new());
-        Ok(BackupWriter { blobs, index_files, packs, disks, files, lock })
+        Ok(BackupWriter { blobs, index_files, packs, disks, files, found_damage, lock })
     }
 }
 
@@ -104,7 +110,7 @@ impl BackupWriter {
         {
             // The damaged trees must leave the index, or this backup would share them.
             tracing::warn!(disk = name, %error, "the previous backup is damaged; verifying the repository");
-            self.blobs.repository.verify(0)?;
+            self.found_damage = Some(self.blobs.repository.verify(0)?);
             self.blobs = load_index(&self.blobs.repository, &mut self.index_files)?;
             map = load(&self.blobs);
         }
@@ -113,6 +119,11 @@ impl BackupWriter {
         } else {
             map
         }
+    }
+
+    /// The damage that this backup has come across so far, and has made itself independent of.
+    pub fn take_found_damage(&mut self) -> Option<VerifyReport> {
+        self.found_damage.take()
     }
 
     /// A disk that was added.

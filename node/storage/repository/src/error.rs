@@ -13,7 +13,7 @@ use crate::store::StoreError;
 pub enum RepositoryError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("there is no repository at this location; check the path, and that its file system is mounted")]
+    #[error("there is no repository at this location; check the path or the bucket, and that a share is mounted")]
     NoRepository,
     #[error("a repository exists at this location already; open it with its recovery key")]
     AlreadyExists,

@@ -1,4 +1,5 @@
-//! Makes the index list exactly the intact blobs. Both repairs may run beside backups, and may be interrupted.
+//! Makes the index list exactly the intact blobs. The repairs may be interrupted, and those of a verification
+//! may run beside backups.
 //!
 //! `rustic_core`'s own repair is not used: it removes the packs that a backup adds meanwhile, and panics on a short
 //! pack.
@@ -53,11 +54,31 @@ impl Repository {
             let writer = PackWriter::new(self);
             removed.iter().try_for_each(|pack| self.copy_intact_blobs(pack, &writer))?;
             writer.flush()?;
-            lock.validity().check()?;
-            self.write_file(FileType::Index, &self.codec.seal_file(&file)?)?;
-            self.store.delete(&file_path(FileType::Index, &id))?;
+            self.replace_index_file(lock, id, &file)?;
         }
         Ok(())
+    }
+
+    /// Removes the packs from the index that await their deletion, and are gone already. restic deletes them without
+    /// knowing of that list, and `rustic_core` would try to read their trees.
+    pub(crate) fn forget_deleted_packs(&self, lock: &RepositoryLock) -> Result<(), RepositoryError> {
+        let rustic = self.rustic(Some(lock))?;
+        let stored = self.file_ids(FileType::Pack)?;
+        for id in self.file_ids(FileType::Index)? {
+            let mut file: IndexFile = rustic.get_file(&IndexId::from(id))?;
+            let listed = file.packs_to_delete.len();
+            file.packs_to_delete.retain(|pack| stored.contains(&*pack.id));
+            if file.packs_to_delete.len() < listed {
+                self.replace_index_file(lock, id, &file)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace_index_file(&self, lock: &RepositoryLock, old: Id, new: &IndexFile) -> Result<(), RepositoryError> {
+        lock.validity().check()?;
+        self.write_file(FileType::Index, &self.codec.seal_file(new)?)?;
+        Ok(self.store.delete(&file_path(FileType::Index, &old))?)
     }
 
     /// Reads blob by blob, because a bad sector fails the whole read.

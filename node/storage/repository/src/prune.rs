@@ -23,9 +23,9 @@ pub const DELETION_DELAY: Duration = Duration::from_secs(23 * 3600);
 pub struct PruneReport {
     /// The data that backups need.
     pub used_bytes: u64,
-    /// The packs that were deleted. With object lock they take space until that expires.
+    /// The packs that were deleted; for an immediate prune, less those that it wrote. With object lock they take space until that expires.
     pub deleted_bytes: u64,
-    /// The unneeded packs that a later prune deletes.
+    /// The unneeded packs that a later prune deletes. After an immediate one, the unneeded data in packs that stay.
     pub pending_bytes: u64,
 }
 
@@ -41,21 +41,27 @@ impl Repository {
         self.prune_with(PruneOptions::default().keep_delete(delay))
     }
 
-    /// Like [`Self::prune`], but deletes unneeded packs at once. A running restore may have to open its backup again.
+    /// Like [`Self::prune`], but deletes all unneeded data at once, however many packs it has to rewrite. A running
+    /// restore may have to open its backup again.
     ///
     /// # Errors
     /// As for [`Self::prune`].
     pub fn prune_now(&self) -> Result<PruneReport, RepositoryError> {
-        let options = PruneOptions::default().keep_delete(jiff::Span::new()).instant_delete(true);
-        let was_short_of_space = self.repack_limit()?.is_some();
-        let first = self.prune_with(options.clone())?;
-        if !was_short_of_space {
-            return Ok(first);
-        }
+        let options = PruneOptions::default()
+            .keep_delete(jiff::Span::new())
+            .instant_delete(true)
+            .max_unused(LimitOption::Percentage(0))
+            .max_repack(LimitOption::Unlimited);
+        let mut total = self.prune_with(options.clone())?;
 
-        // The space that this has freed lets it rewrite more of the packs that are partly needed.
-        let second = self.prune_with(options)?;
-        Ok(PruneReport { deleted_bytes: first.deleted_bytes + second.deleted_bytes, ..second })
+        // While space is short, each pass frees the room for the next one to rewrite packs that are partly needed.
+        let mut last_freed = total.deleted_bytes;
+        while last_freed > 0 && total.pending_bytes > 0 {
+            let pass = self.prune_with(options.clone())?;
+            last_freed = pass.deleted_bytes;
+            total = PruneReport { deleted_bytes: total.deleted_bytes + last_freed, ..pass };
+        }
+        Ok(total)
     }
 
     fn prune_with(&self, options: PruneOptions) -> Result<PruneReport, RepositoryError> {
@@ -72,31 +78,39 @@ impl Repository {
         let lock = self.lock(LockMode::Exclusive)?;
         let trees = self.cache.as_ref().and_then(|cache| tempfile::tempdir_in(cache).ok());
         let rustic = self.rustic_with_tree_cache(Some(&lock), trees.as_ref().map(tempfile::TempDir::path))?;
-        if let Some(bytes) = self.repack_limit()? {
-            options.max_repack = LimitOption::Size(ByteSize::b(bytes));
+        self.forget_deleted_packs(&lock)?;
+        let stored_before = self.pack_sizes()?;
+        if let Some(room) = self.room_for_repacking()? {
+            // By default a prune rewrites up to a tenth of the repository.
+            let usual = if options.instant_delete { u64::MAX } else { stored_before.values().sum::<u64>() / 10 };
+            options.max_repack = LimitOption::Size(ByteSize::b(room.min(usual)));
         }
 
         let plan = rustic.prune_plan(&options)?;
         let sizes = plan.stats.size_sum();
-        let unneeded_bytes = sizes.remove + sizes.repack + plan.stats.size_unref + plan.stats.size_to_delete.keep;
-
-        let mut deleted: HashMap<Id, u64> = list_files(&*self.store, FileType::Pack)?.into_iter().collect();
+        let marked_bytes = sizes.remove + sizes.repack + plan.stats.size_unref + plan.stats.size_to_delete.keep;
+        let left_in_shared_packs = sizes.unused_after_prune();
         rustic.prune(&options, plan)?;
-        for id in self.file_ids(FileType::Pack)? {
-            deleted.remove(&id);
-        }
 
-        let deleted_bytes = deleted.values().sum();
-        let pending_bytes = if options.instant_delete { 0 } else { unneeded_bytes };
-        Ok(PruneReport { used_bytes: sizes.used, deleted_bytes, pending_bytes })
+        let stored = self.pack_sizes()?;
+        if options.instant_delete {
+            // The user waits for space, and rewritten packs take some of it back.
+            let deleted_bytes = stored_before.values().sum::<u64>().saturating_sub(stored.values().sum());
+            return Ok(PruneReport { used_bytes: sizes.used, deleted_bytes, pending_bytes: left_in_shared_packs });
+        }
+        let deleted = stored_before.iter().filter(|(id, _)| !stored.contains_key(id));
+        let deleted_bytes = deleted.map(|(_, bytes)| bytes).sum();
+        Ok(PruneReport { used_bytes: sizes.used, deleted_bytes, pending_bytes: marked_bytes })
     }
 
-    /// The bytes that a prune may rewrite if space is short. By default it rewrites up to a tenth of the repository,
-    /// and the old packs stay meanwhile.
-    fn repack_limit(&self) -> Result<Option<u64>, RepositoryError> {
+    pub(crate) fn pack_sizes(&self) -> Result<HashMap<Id, u64>, RepositoryError> {
+        Ok(list_files(&*self.store, FileType::Pack)?.into_iter().collect())
+    }
+
+    /// The bytes that a prune may rewrite while the old packs stay. `None`: the storage has no known size.
+    fn room_for_repacking(&self) -> Result<Option<u64>, RepositoryError> {
         let Some(space) = self.store.space()? else { return Ok(None) };
-        let limit = space.free.saturating_sub(self.reserve_bytes()?) / 2;
-        Ok((limit < space.total / 10).then_some(limit))
+        Ok(Some(space.free.saturating_sub(self.reserve_bytes()?) / 2))
     }
 
     /// A rewritten index is larger than the old one: it has times, and lists the replaced packs, too.

@@ -19,7 +19,7 @@ use crate::{
     layout,
     lock::LockMode,
     repository::Repository,
-    rustic_backend::{file_path, list_files, read_file},
+    rustic_backend::{file_path, read_file},
     store::StoreError,
 };
 
@@ -107,6 +107,14 @@ impl Repository {
         Ok(report)
     }
 
+    /// True if the index lists a pack that is missing, or has another size. This reads no pack.
+    pub(crate) fn lacks_indexed_packs(&self) -> Result<bool, RepositoryError> {
+        // In this order: a pack is stored before it is indexed.
+        let indexed = self.indexed_packs(|pack| u64::from(pack.pack_size()))?;
+        let stored = self.pack_sizes()?;
+        Ok(indexed.iter().any(|(id, size)| stored.get(id) != Some(size)))
+    }
+
     /// The files that are wrong twice in a row: once might be a fault in transit. Only a pack counts as damaged if it
     /// is missing; the others come from a listing, and may have been deleted since.
     pub(crate) fn damaged_among(&self, kind: FileType, ids: BTreeSet<Id>) -> Result<BTreeSet<Id>, StoreError> {
@@ -128,7 +136,7 @@ impl Repository {
     /// Reads a random sample of the indexed packs, and those that need reading anyway. Returns the damaged ones.
     fn check_packs(&self, percent: u8, report: &mut VerifyReport) -> Result<BTreeSet<Id>, RepositoryError> {
         let indexed = self.indexed_packs(|pack| (u64::from(pack.pack_size()), pack.blob_type()))?;
-        let stored: HashMap<Id, u64> = list_files(&*self.store, FileType::Pack)?.into_iter().collect();
+        let stored = self.pack_sizes()?;
         let sample = (indexed.len() * usize::from(percent)).div_ceil(100);
         let mut chosen = BTreeSet::from_iter(indexed.keys().copied().choose_multiple(&mut rand::thread_rng(), sample));
         for (id, (size, kind)) in &indexed {

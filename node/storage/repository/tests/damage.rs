@@ -1,6 +1,6 @@
 //! Damaged and missing files.
 
-use std::{fs, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use pollux_repository::{CHUNK_BYTES, Repository, RepositoryError, StoreError};
 
@@ -41,6 +41,22 @@ fn missing_and_truncated_packs_are_found_without_reading_data() {
     let report = vault.repository.verify(0).unwrap();
     assert_eq!(report.damaged_backups, [backups[1].metadata.id, backups[2].metadata.id]);
     assert_restores(&vault.repository, &backups[0], &disks[0]);
+}
+
+#[test]
+fn backup_shares_nothing_with_a_pack_that_is_missing_or_truncated() {
+    let damages: [fn(&Path); 2] = [|pack| fs::remove_file(pack).unwrap(), |pack| fs::write(pack, "short").unwrap()];
+    for damage in damages {
+        let vault = Vault::new();
+        let disk = random(1, 2 * CHUNK);
+        let base = vault.back_up(&disk, None, &[]);
+        damage(&vault.files("data")[0]);
+
+        let mut writer = vault.write(&disk, Some(&base), &[]);
+        assert_eq!(writer.take_found_damage().unwrap().damaged_backups, [base.metadata.id]);
+        assert_restores(&vault.repository, &commit(writer).unwrap(), &disk);
+        assert_eq!(vault.write(&disk, Some(&base), &[]).take_found_damage(), None);
+    }
 }
 
 #[test]

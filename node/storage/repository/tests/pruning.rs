@@ -104,3 +104,41 @@ fn prune_deletes_abandoned_files_of_pollux_and_no_others() {
     }
     assert!(!root.join(abandoned).exists());
 }
+
+#[test]
+fn immediate_prune_frees_the_space_in_shared_packs() {
+    let vault = Vault::new();
+    let disk = random(1, 8 * CHUNK);
+    let deleted = vault.back_up(&disk, None, &[]);
+    let kept = vault.back_up(&disk[..4 * CHUNK], None, &[]);
+    vault.repository.delete_backups(&[deleted.metadata.id]).unwrap();
+    let stored = || vault.files("data").iter().map(|pack| pack.metadata().unwrap().len()).sum::<u64>();
+    let before = stored();
+
+    let report = vault.repository.prune_now().unwrap();
+    assert_eq!(report.deleted_bytes, before - stored());
+    assert!(report.deleted_bytes >= 4 * CHUNK_BYTES, "{report:?}");
+    assert_restores(&vault.repository, &kept, &disk[..4 * CHUNK]);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn prune_works_after_another_program_has_deleted_the_packs_that_it_had_marked() {
+    // Which of two copies of a tree is read depends on the random names of their packs.
+    for _ in 0..6 {
+        let vault = Vault::new();
+        let disk = random(1, CHUNK);
+        let deleted = vault.back_up(&disk, None, &[]);
+        let marked = vault.files("data");
+        vault.repository.delete_backups(&[deleted.metadata.id]).unwrap();
+        vault.repository.prune(DELETION_DELAY).unwrap();
+        let backup = vault.back_up(&disk, None, &[]);
+
+        // To `restic prune`, they belong to no index.
+        for pack in marked {
+            fs::remove_file(pack).unwrap();
+        }
+        vault.repository.prune_now().unwrap();
+        assert_restores(&vault.repository, &backup, &disk);
+    }
+}
