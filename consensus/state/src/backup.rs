@@ -70,9 +70,21 @@ pub struct BackupRepository {
     pub added: UnixMs,
     /// The time until which its objects are known to be locked.
     pub locked_until: Option<UnixMs>,
-    /// The backups that it must have. Empty if it is read-only, since another cluster may delete them.
+    /// The backups that it must have. None are added while it is read-only.
     #[serde(default, skip_serializing_if = "BackupInventory::is_unused")]
     pub inventory: BackupInventory,
+    /// The damage that was last found in it, until a verification passes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<RepositoryDamage>,
+}
+
+/// Damage in a repository. It counts even if it was repaired, because the storage has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositoryDamage {
+    /// The worst finding.
+    pub what: String,
+    /// The IDs of the backups that cannot be restored whole.
+    pub backups: BTreeSet<u64>,
 }
 
 /// The backups that the cluster has made or found in a repository, and has not deleted.

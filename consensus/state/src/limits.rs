@@ -222,6 +222,8 @@ pub const OBJECT_LOCK_MS: core::ops::RangeInclusive<u64> = 3_600_000..=3_660 * 8
 pub const REPOSITORY_TASKS_MAX: usize = 32;
 /// Backups in the inventories of all repositories. At the limit, a new backup replaces the oldest of its repository.
 pub const INVENTORY_BACKUPS_MAX: usize = 32 * VMS_MAX;
+/// Backups of one repository that are marked as damaged.
+pub const DAMAGED_BACKUPS_MAX: usize = 2_048;
 /// Deleted VMs whose names a backup job remembers.
 pub const BACKUP_JOB_DELETED_VMS_MAX: usize = 256;
 /// Due times before its last one that a backup job remembers.

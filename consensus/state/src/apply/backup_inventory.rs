@@ -1,11 +1,13 @@
-//! Records the backups that each repository must have (ADR 0064).
+//! Records the backups that each repository must have, and its damage (ADR 0064).
+
+use alloc::format;
 
 use super::{ApplyResult, LogEntryApplier};
 use crate::{
-    backup::{BackupInventory, BackupTask, RecordedBackup, RepositoryId},
+    backup::{BackupInventory, BackupTask, RecordedBackup, RepositoryDamage, RepositoryId},
     command::{ApplyOutcome, Refusal},
     feature_level::BACKUP_INVENTORY_SINCE,
-    limits::{INVENTORY_BACKUPS_MAX, NAME_MAX},
+    limits::{DAMAGED_BACKUPS_MAX, INVENTORY_BACKUPS_MAX, NAME_MAX},
     text_sanitizing::{clip, sanitize},
 };
 
@@ -51,13 +53,28 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn forget_backups(&mut self, id: RepositoryId, backups: &[u64]) -> ApplyResult {
-        self.writable_repository(id)?;
         let inventory = self.inventory_mut(id)?;
         for backup in backups {
             inventory.backups.remove(backup);
         }
         inventory.version += 1;
         Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn record_repository_damage(
+        &mut self,
+        id: RepositoryId,
+        damage: Option<&RepositoryDamage>,
+    ) -> ApplyResult {
+        if damage.is_some_and(|damage| damage.backups.len() > DAMAGED_BACKUPS_MAX) {
+            return Err(Refusal::full("damaged backups", DAMAGED_BACKUPS_MAX));
+        }
+        let repository = self.state.backups.repositories.get_mut(&id).ok_or(Refusal::NoSuchRepository)?;
+        repository.damage = damage.map(|damage| RepositoryDamage { what: sanitize(&damage.what), ..damage.clone() });
+
+        let Some(damage) = &repository.damage else { return Ok(ApplyOutcome::Done) };
+        let text = format!("repository {} was found damaged: {}", repository.name, damage.what);
+        self.done_with_event(text)
     }
 
     fn inventory_mut(&mut self, id: RepositoryId) -> Result<&mut BackupInventory, Refusal> {

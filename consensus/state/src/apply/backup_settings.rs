@@ -9,7 +9,6 @@ use crate::{
         BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId,
         RepositorySettings, VmSelection,
     },
-    collections::Table,
     command::{ApplyOutcome, BackupCommand, Refusal},
     feature_level::BACKUP_INVENTORY_SINCE,
     limits::{
@@ -52,6 +51,9 @@ impl LogEntryApplier<'_> {
                 self.adopt_backups(*repository, *expect, backups)
             }
             BackupCommand::ForgetBackups { repository, backups } => self.forget_backups(*repository, backups),
+            BackupCommand::RecordRepositoryDamage { repository, damage } => {
+                self.record_repository_damage(*repository, damage.as_ref())
+            }
             BackupCommand::RewindBackupJob { job, expect } => self.rewind_backup_job(*job, *expect),
         }
     }
@@ -89,7 +91,8 @@ impl LogEntryApplier<'_> {
         let (id, added, settings) = (RepositoryId(backups.last_id), self.proposal.at, settings.clone());
         let text = format!("repository {name} was added: {}", settings.location);
         let inventory = BackupInventory::default();
-        let repository = BackupRepository { id, name: name.into(), settings, added, locked_until: None, inventory };
+        let repository =
+            BackupRepository { id, name: name.into(), settings, added, locked_until: None, inventory, damage: None };
         backups.repositories.insert(id, repository);
         self.done_with_event(text)
     }
@@ -117,9 +120,6 @@ impl LogEntryApplier<'_> {
             && (old.settings.object_lock_ms != settings.object_lock_ms || old.settings.read_only != settings.read_only);
         if may_have_shorter_locks || old.settings.location != settings.location {
             new.locked_until = None;
-        }
-        if settings.read_only {
-            new.inventory.backups = Table::default();
         }
 
         let text = format!("repository {} was changed", new.name);
@@ -234,7 +234,7 @@ impl LogEntryApplier<'_> {
         self.done_with_event(text)
     }
 
-    fn done_with_event(&mut self, text: String) -> ApplyResult {
+    pub(super) fn done_with_event(&mut self, text: String) -> ApplyResult {
         self.event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }

@@ -8,8 +8,8 @@ use strum::VariantNames;
 use crate::{
     UnixMs,
     backup::{
-        BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RecordedBackup, RepositoryId,
-        RepositorySettings,
+        BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RecordedBackup, RepositoryDamage,
+        RepositoryId, RepositorySettings,
     },
     feature_level::{BACKUP_INVENTORY_SINCE, BACKUPS_SINCE},
     id::{Generation, Incarnation, NodeId, PoolId, VmId, VolumeId},
@@ -151,6 +151,13 @@ pub enum BackupCommand {
         /// The IDs of the backups.
         backups: Vec<u64>,
     },
+    /// Record the damage that `by` has found in a repository.
+    RecordRepositoryDamage {
+        /// The repository.
+        repository: RepositoryId,
+        /// `None`: a verification has passed.
+        damage: Option<RepositoryDamage>,
+    },
     /// Set back the schedule of a job whose last run is in the future by the clock of `by`.
     RewindBackupJob {
         /// The job.
@@ -168,6 +175,7 @@ impl BackupCommand {
             self,
             Self::AdoptBackups { .. }
                 | Self::ForgetBackups { .. }
+                | Self::RecordRepositoryDamage { .. }
                 | Self::RewindBackupJob { .. }
                 | Self::QueueBackupTask { work: BackupWork::PruneNow, .. }
                 | Self::EndBackupTask { result: BackupTaskResult::Pruned { pending_bytes: Some(_), .. }, .. }

@@ -295,7 +295,7 @@ fn inventory_has_the_backups_that_were_made_or_found_and_not_deleted() {
 
     cluster.accept(N1, BackupCommand::DeleteBackupJob { job: NIGHTLY });
     cluster.change_vault(|settings| settings.read_only = true);
-    assert!(cluster.inventory().is_empty());
+    assert_eq!(cluster.inventory(), [1], "making a failing repository read-only gives up no backup");
     cluster.refuse_with(N2, adopt(1, 2), "read-only");
 }
 

@@ -241,6 +241,11 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         Command::ResumeVms { after: op, priority: Some(VmPlacementPriority::High) },
         VmCommand::Release { vm, expect, incarnation, cause: VmStopCause::Shutdown }.into(),
         Command::ReportUplinks { lost: ["br0".into()].into(), present: ["br0".into(), "br1".into()].into() },
+        BackupCommand::RecordRepositoryDamage {
+            repository: VAULT,
+            damage: Some(crate::backup::RepositoryDamage { what: "config was damaged".into(), backups: [5].into() }),
+        }
+        .into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -727,8 +732,17 @@ fn add_largest_backups(state: &mut ClusterState) {
     let recorded = RecordedBackup { vm: name(), time: max };
     let backups = (0..(INVENTORY_BACKUPS_MAX / REPOSITORIES_MAX) as u64).map(|id| (max - id, recorded.clone()));
     let inventory = BackupInventory { backups: backups.collect(), version: max };
-    let one =
-        BackupRepository { id: repository, name: name(), settings, added: max, locked_until: Some(max), inventory };
+    let backups = (0..crate::limits::DAMAGED_BACKUPS_MAX as u64).map(|id| max - id).collect();
+    let damage = Some(crate::backup::RepositoryDamage { what: text(), backups });
+    let one = BackupRepository {
+        id: repository,
+        name: name(),
+        settings,
+        added: max,
+        locked_until: Some(max),
+        inventory,
+        damage,
+    };
     state.backups.repositories = (0..REPOSITORIES_MAX as u64).map(|id| (RepositoryId(max - id), one.clone())).collect();
     let proof = ProofSettings { check: Some(setting()), timeout_ms: max };
     let vms = VmSelection::Only((0..BACKUP_JOB_VMS_MAX as u64).map(|id| VmId(max - id)).collect());

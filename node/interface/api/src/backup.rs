@@ -80,6 +80,9 @@ pub struct BackupView {
     pub quiesced: bool,
     /// It has passed a restore test.
     pub proven: bool,
+    /// The last check of its repository found that it cannot be restored whole.
+    #[serde(default)]
+    pub damaged: bool,
     /// The total size of its disks, in bytes.
     pub disk_bytes: u64,
     /// The space that it added to the repository, in bytes.

@@ -26,6 +26,13 @@ fn vanished_backups_are_reported_and_keep_their_data_until_they_are_given_up() {
     cluster.run("repo prune vault --now").failed(7, &[&named, "nothing was pruned"]);
     assert!(cluster.run("backup list").success().err.contains("repository vault has lost 1 backup"));
 
+    // No change of the settings gives the backup up.
+    cluster.run("repo remove vault").failed(4, &[&named, "--force"]);
+    cluster.run("repo set vault --read-only").success();
+    assert_eq!(cluster.problem_codes(), ["repository_failed"]);
+    cluster.run("repo set vault --read-only=no").success();
+    cluster.run("repo prune vault --now").failed(7, &[&named, "nothing was pruned"]);
+
     fs::rename(&away, vault.join("snapshots")).unwrap();
     cluster.run("backup restore web --as copy").success();
     assert!(cluster.volume_content("copy") == content);
@@ -106,6 +113,10 @@ fn every_command_that_vouches_for_a_repository_rewrites_its_key_file() {
         assert_eq!(cluster.run(&command).code, code, "{command}");
         cluster.run(&add_again).success();
         cluster.run("repo remove new").success();
+
+        assert_eq!(cluster.problem_codes(), ["repository_failed"], "{command}");
+        cluster.run("repo verify vault").success();
+        assert!(cluster.problem_codes().is_empty());
     }
 
     // Without the storage, nothing is known about its key file.
@@ -123,4 +134,30 @@ fn every_command_that_vouches_for_a_repository_rewrites_its_key_file() {
     cluster.run("repo set vault --read-only=no").success();
     assert!(cluster.run("repo check vault").success().err.contains("is repaired"));
     cluster.run(&add_again).success();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn backup_after_the_loss_of_a_pack_is_whole_and_reports_the_loss() {
+    let cluster = TestCluster::with_pool();
+    let content = cluster.vm_with_disk("web", "");
+    let (vault, _) = cluster.add_vault("");
+    cluster.back_up_web();
+    let damaged = || {
+        let backups = cluster.json("backup list");
+        backups.as_array().unwrap().iter().map(|backup| backup["damaged"] == true).collect::<Vec<_>>()
+    };
+
+    shell(&vault, "rm $(ls -S data/*/* | head -n 1)");
+    cluster.back_up_web();
+    cluster.run("backup restore web --as copy").success();
+    assert!(cluster.volume_content("copy") == content);
+    assert_eq!(cluster.problem_codes(), ["repository_failed"]);
+    assert_eq!(damaged(), [true, false]);
+    assert!(cluster.run("backup list").success().out.contains("DAMAGED"));
+
+    // The blocks that it has sent again repair the first backup, too.
+    cluster.run("repo verify vault --read 100").success();
+    assert_eq!(damaged(), [false, false]);
+    assert!(cluster.problem_codes().is_empty());
 }

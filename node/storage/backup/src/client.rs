@@ -152,6 +152,12 @@ impl BackupWorker {
         self.call(&Request::Commit(info, files)).await
     }
 
+    /// Gives up an unfinished backup, and waits a while for it to unlock the repository.
+    pub async fn abort(&self) {
+        // Whatever fails here is tried again when the worker exits.
+        let _ = tokio::time::timeout(EXIT_GRACE, self.call::<()>(&Request::Abort)).await;
+    }
+
     /// The backups of a job that its retention policy no longer needs, except for `spared`.
     pub async fn expired(&self, job: &BackupJob, now: UnixMs, spared: Vec<u64>) -> Result<Vec<u64>, WorkerError> {
         let BackupJobSettings { keep, zone, .. } = job.settings.clone();

@@ -80,6 +80,7 @@ pub(crate) enum Request {
     },
     Delete(Vec<u64>),
     DeleteDamagedSnapshots,
+    Abort,
     MarkProven(u64),
     Prune {
         now: bool,
@@ -179,6 +180,8 @@ pub struct BackupPlan {
     pub base: Option<BackupInfo>,
     /// For each disk, the chunks that must be written even if they have not changed.
     pub needed: Vec<VolumeChunkSet>,
+    /// The damage that was found on the way. The new backup does not depend on it.
+    pub findings: VerifyFindings,
 }
 
 /// The files of a backup besides its disks.

@@ -55,6 +55,10 @@ impl StateMachineProptestDriver {
             5 if odd => BackupCommand::BeginBackupRun { job, due: Some(NOON + 86_400_000) }.into(),
             7 if odd => adopt(known.map_or(0, |known| known.inventory.version), action.variant.into()).into(),
             9 if odd => BackupCommand::ForgetBackups { repository, backups: vec![action.variant.into()] }.into(),
+            8 if odd && action.one_in(3) => {
+                let damage = Some(crate::backup::RepositoryDamage { what: name, backups: [1].into() });
+                BackupCommand::RecordRepositoryDamage { repository, damage }.into()
+            }
             4..=6 => BackupCommand::BeginBackupRun { job, due: (!odd).then_some(NOON + 1000 * action.node) }.into(),
             7 => BackupCommand::QueueBackupTask { repository, vm: None, work: BackupWork::Prune }.into(),
             8 => BackupCommand::QueueBackupTask {

@@ -67,7 +67,7 @@ impl Backups for DaemonApiService {
             lost_bytes: it.lost_bytes,
         };
         Ok(BackupDetailView {
-            backup: views::backup(name, open.contents.info.clone()),
+            backup: views::backup(&repository, open.contents.info.clone()),
             definition: open.contents.files.definition.clone(),
             disks: open.contents.disks.iter().map(disk).collect(),
         })
@@ -91,7 +91,7 @@ impl Backups for DaemonApiService {
                 .todo("wait for the VM's backup to finish; see `pollux backup tasks`"));
         }
         Inventory { api: self, repository: &repository, worker: &worker }.delete(&[info.id]).await?;
-        Ok(views::backup(name, info))
+        Ok(views::backup(&repository, info))
     }
 
     async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
@@ -170,7 +170,7 @@ impl DaemonApiService {
             .list(vm)
             .await
             .map_err(|error| worker_error(&self.0, name, &error))?;
-        Ok(self.visible_backups(list.backups).map(|info| views::backup(name, info)).collect())
+        Ok(self.visible_backups(list.backups).map(|info| views::backup(&repository, info)).collect())
     }
 
     /// A user with limits has the backups of the VMs that they have now.

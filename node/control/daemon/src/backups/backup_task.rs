@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     definition::{self, volumes_of},
     inventory::Inventory,
+    maintenance::report_findings,
     task_error::{TaskError, unless_cancelled},
     workers::{self, worker_error},
 };
@@ -97,9 +98,14 @@ pub(super) async fn run(
         let disks = disks_of(&state, &vm);
         drop(state);
         let pass = BackupPass { api, storage, task, repository, worker: &worker, vm, disks, is_full };
-        match Box::pin(pass.run(cancel)).await? {
-            Some(report) => return unless_cancelled(cancel, pass.finish(report)).await,
-            None => is_full = true,
+        match Box::pin(pass.run(cancel)).await {
+            Ok(Some(report)) => return unless_cancelled(cancel, pass.finish(report)).await,
+            Ok(None) => is_full = true,
+            Err(error) => {
+                // A prune may follow at once, and would find this backup's lock.
+                cancel.run_until_cancelled(worker.abort()).await;
+                return Err(error);
+            }
         }
     }
 }
@@ -112,6 +118,8 @@ impl BackupPass<'_> {
         let begin =
             async { self.worker.begin(&vm_identity(&self.vm), last, sizes).await.map_err(|error| self.failed(&error)) };
         let plan = unless_cancelled(cancel, begin).await?;
+        cancel.run_until_cancelled(Box::pin(report_findings(self.api, self.repository, &plan.findings))).await;
+
         let mut held = Vec::new();
         let result = async {
             let handles = self.open_volumes(&mut held).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{ApiError, MissingBackupView, RepositoryLossView};
-use pollux_backup::{BackupList, BackupWorker};
+use pollux_backup::{BackupList, BackupWorker, WorkerError};
 use pollux_http::blocking;
 use pollux_state::{
     BackupCommand,
@@ -61,14 +61,13 @@ impl Inventory<'_> {
     async fn compare_once(&self) -> Result<Differences, ApiError> {
         // The inventory first, so that the listing covers every backup in it.
         let inventory = repository_by_id(&self.api.0, self.repository.id)?.inventory;
-        let list =
-            self.worker.list(None).await.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
+        let list = self.worker.list(None).await.map_err(|error| self.failed(&error))?;
         blocking(move || Differences::between(&inventory, list)).await
     }
 
     /// Records the backups that an older version or an earlier cluster has made. What fails is left for the next time.
     pub(super) async fn adopt(&self, differences: &Differences) {
-        if !self.is_kept() {
+        if !self.is_kept() || self.repository.settings.read_only {
             return;
         }
 
@@ -92,8 +91,7 @@ impl Inventory<'_> {
         }
 
         self.forget(backups).await?;
-        let deleted = self.worker.delete(backups.into()).await;
-        deleted.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
+        self.worker.delete(backups.into()).await.map_err(|error| self.failed(&error))?;
         // A verification may have found and adopted them in between.
         self.forget(backups).await
     }
@@ -108,8 +106,12 @@ impl Inventory<'_> {
         Ok(())
     }
 
+    fn failed(&self, error: &WorkerError) -> ApiError {
+        worker_error(&self.api.0, &self.repository.name, error)
+    }
+
     fn is_kept(&self) -> bool {
-        self.api.applied().level >= BACKUP_INVENTORY_SINCE && !self.repository.settings.read_only
+        self.api.applied().level >= BACKUP_INVENTORY_SINCE
     }
 }
 

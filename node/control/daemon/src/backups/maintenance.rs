@@ -1,16 +1,22 @@
 //! Prunes and verifies a repository, and puts the findings into words.
 
+use std::collections::BTreeSet;
+
 use pollux_api::{ApiError, ErrorCode};
 use pollux_backup::{PruneResult, VerifyFindings};
 use pollux_state::{
-    backup::{BackupRepository, BackupTask, BackupTaskResult, BackupWork, RecordedBackup},
+    BackupCommand,
+    backup::{
+        BackupRepository, BackupTask, BackupTaskResult, BackupWork, RecordedBackup, RepositoryDamage, RepositoryId,
+    },
     feature_level::BACKUP_INVENTORY_SINCE,
+    limits::DAMAGED_BACKUPS_MAX,
 };
 
 use super::{
     inventory::Inventory,
     views::backup_id,
-    workers::{self, worker_error},
+    workers::{self, repository_by_id, worker_error},
 };
 use crate::api_helpers::DaemonApiService;
 
@@ -62,10 +68,40 @@ pub(super) async fn verify(
     inventory.adopt(&differences).await;
 
     let has_damaged_snapshots = !differences.damaged_files.is_empty();
-    match damage_error(repository, &findings, &differences.missing, has_damaged_snapshots) {
-        Some(error) => Err(error),
-        None => Ok(BackupTaskResult::Passed),
+    let error = damage_error(repository, &findings, &differences.missing, has_damaged_snapshots);
+    let damage = error.as_ref().map(|error| damage(error, &findings, &BTreeSet::new()));
+    record_damage(api, repository.id, damage).await?;
+    error.map_or(Ok(BackupTaskResult::Passed), Err)
+}
+
+/// Raises a problem for the damage that other work than a verification has found, and may have repaired.
+pub(super) async fn report_findings(api: &DaemonApiService, repository: &BackupRepository, findings: &VerifyFindings) {
+    let Some(error) = damage_error(repository, findings, &[], false) else { return };
+    tracing::warn!(repository = repository.name, what = error.message, "a repository is damaged; check its storage");
+
+    // Only a verification looks at every backup, so the earlier marks stay.
+    let known = repository.damage.as_ref().map(|damage| damage.backups.clone()).unwrap_or_default();
+    if let Err(error) = record_damage(api, repository.id, Some(damage(&error, findings, &known))).await {
+        tracing::warn!(repository = repository.name, %error, "cannot record the damage");
     }
+}
+
+/// If too many backups are damaged, it names the newest.
+fn damage(error: &ApiError, findings: &VerifyFindings, known: &BTreeSet<u64>) -> RepositoryDamage {
+    let found = findings.damaged_backups.iter().rev().map(|backup| backup.id);
+    let backups = found.chain(known.iter().copied()).take(DAMAGED_BACKUPS_MAX).collect();
+    RepositoryDamage { what: error.message.clone(), backups }
+}
+
+async fn record_damage(
+    api: &DaemonApiService,
+    repository: RepositoryId,
+    damage: Option<RepositoryDamage>,
+) -> Result<(), ApiError> {
+    if api.applied().level < BACKUP_INVENTORY_SINCE || repository_by_id(&api.0, repository)?.damage == damage {
+        return Ok(());
+    }
+    api.propose(BackupCommand::RecordRepositoryDamage { repository, damage }.into()).await.map(drop)
 }
 
 /// The worst finding, with its remedy. The next verification reports the others, unless they are repaired.
@@ -76,7 +112,7 @@ fn damage_error(
     has_damaged_snapshots: bool,
 ) -> Option<ApiError> {
     let name = &repository.name;
-    let damage = |what: String, remedy: String| Some(ApiError::new(ErrorCode::BackupDamaged, what).todo(remedy));
+    let damaged = |what: String, remedy: String| Some(ApiError::new(ErrorCode::BackupDamaged, what).todo(remedy));
     let unless_read_only = |remedy: String| match repository.settings.read_only {
         true => "check the storage, and verify it from the cluster that writes to it".to_owned(),
         false => remedy,
@@ -86,13 +122,13 @@ fn damage_error(
         return Some(ApiError::new(ErrorCode::BackupDamaged, lost_key_file_text(name)));
     }
     if !missing.is_empty() {
-        return damage(missing_text(missing), loss_remedy(name));
+        return damaged(missing_text(missing), loss_remedy(name));
     }
     if !findings.damaged_backups.is_empty() {
         let backups = findings.damaged_backups.iter().map(|backup| (backup.id, backup.vm.as_str()));
-        let remedy = "check the storage; the VMs' next backups resend what their disks still have; delete the backups \
-                      that stay damaged";
-        return damage(
+        let remedy = "check the storage; the VMs' next backups resend what their disks still have; delete those \
+                      that `pollux backup list` still shows as damaged after another verification";
+        return damaged(
             format!("these backups have lost data: {}", name_backups(backups)),
             unless_read_only(remedy.into()),
         );
@@ -100,18 +136,18 @@ fn damage_error(
     if let Some(first) = findings.damaged_files.first() {
         let files = format!("damaged files: {}, such as {first}", findings.damaged_files.len());
         if has_damaged_snapshots {
-            return damage(
+            return damaged(
                 format!("{files}. A backup is lost with each damaged snapshot"),
                 unless_read_only(loss_remedy(name)),
             );
         }
-        return damage(
+        return damaged(
             format!("{files}. Every listed backup is complete"),
             unless_read_only("check the storage".into()),
         );
     }
     if !findings.repaired_files.is_empty() {
-        return damage(repaired_files_text(&findings.repaired_files), "check the storage, and verify again".into());
+        return damaged(repaired_files_text(&findings.repaired_files), "check the storage, and verify again".into());
     }
     None
 }
@@ -130,12 +166,12 @@ pub(super) fn repaired_files_text(files: &[String]) -> String {
     }
 }
 
-fn missing_text(missing: &[(u64, RecordedBackup)]) -> String {
+pub(super) fn missing_text(missing: &[(u64, RecordedBackup)]) -> String {
     let backups = missing.iter().map(|(id, backup)| (*id, backup.vm.as_str()));
     format!("these backups have vanished or cannot be read: {}", name_backups(backups))
 }
 
-fn loss_remedy(repository: &str) -> String {
+pub(super) fn loss_remedy(repository: &str) -> String {
     format!(
         "put the files back into its directory `snapshots`, or give them up: `pollux repo accept-loss {repository}`"
     )

@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use pollux_api::{Problem, ProblemCode};
 use pollux_state::{
     ClusterState, UnixMs,
-    backup::{BackupJob, BackupTask, BackupWork, VmSelection},
+    backup::{BackupJob, BackupRepository, BackupTask, BackupWork, VmSelection},
     feature_level::BACKUP_INVENTORY_SINCE,
     text_sanitizing::duration,
 };
@@ -102,6 +102,7 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
             format!("keep a copy elsewhere (`pollux repo key {name}`), and confirm it: `pollux repo confirm {name}`");
         found.push(Problem::new(ProblemCode::RecoveryKeyUnconfirmed, what, todo));
     }
+    found.extend(state.backups.repositories.values().filter_map(|repository| damage_problem(state, repository)));
     for task in state.backups.tasks.values() {
         found.extend(maintenance_problem(state, task).into_iter().chain(untracked_problem(state, task)));
     }
@@ -138,6 +139,22 @@ fn deleted_vms_problem(state: &ClusterState, job: &BackupJob) -> Option<Problem>
     };
     let todo = format!("name the VMs that it is for now (`pollux backup job set {name} --vms ...`), or delete the job");
     Some(Problem::new(ProblemCode::BackupJobVmsDeleted, what, todo))
+}
+
+fn damage_problem(state: &ClusterState, repository: &BackupRepository) -> Option<Problem> {
+    let damage = repository.damage.as_ref()?;
+    // That one's problem has the remedy, too.
+    let is_failed_verification = |task: &BackupTask| {
+        task.repository == repository.id && matches!(task.work, BackupWork::Verify { .. }) && task.failure().is_some()
+    };
+    if state.backups.tasks_of(None).any(is_failed_verification) {
+        return None;
+    }
+
+    let name = &repository.name;
+    let what = format!("repository {name} was found damaged: {}", damage.what);
+    let todo = format!("check its storage, and run `pollux repo verify {name} --read 100`");
+    Some(Problem::new(ProblemCode::RepositoryFailed, what, todo))
 }
 
 fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Problem> {

@@ -9,11 +9,12 @@ use pollux_backup::{OpenWith, RecoveryKey, RepositoryLocation, S3Credentials, Wo
 use pollux_http::Repositories;
 use pollux_state::{
     BackupCommand,
-    backup::{BackupWork, RepositorySettings, SecretsId},
+    backup::{BackupRepository, BackupWork, RepositorySettings, SecretsId},
 };
 
 use super::{
     inventory::Inventory,
+    maintenance::{loss_remedy, missing_text},
     secrets, views,
     workers::{self, access, api_permit, find_repository, worker_error},
 };
@@ -106,6 +107,9 @@ impl Repositories for DaemonApiService {
             && error.code == ErrorCode::BackupDamaged
         {
             return Err(ApiError::new(ErrorCode::DataLossRisk, error.message).todo("repair it first, or add --force"));
+        }
+        if !request.force {
+            self.check_no_backup_is_missing(repository).await?;
         }
         self.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
         Ok(views::repository(&state, repository))
@@ -200,15 +204,18 @@ impl Repositories for DaemonApiService {
     async fn accept_repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
         let state = self.state().await;
         let repository = find_repository(&state, name)?;
-        if repository.settings.read_only {
-            return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
-        }
-
         let _permit = api_permit(&self.0).await?;
         let worker = workers::open(&self.0, repository).await?;
         let inventory = Inventory { api: self, repository, worker: &worker };
         let differences = inventory.compare().await?;
         inventory.forget(&differences.missing.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await?;
+        if repository.settings.read_only {
+            if differences.missing.is_empty() && !differences.damaged_files.is_empty() {
+                return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
+            }
+            return Ok(RepositoryLossView { damaged_files: Vec::new(), ..differences.into_view() });
+        }
+
         let deleted = worker.delete_damaged_snapshots().await.map_err(|error| worker_error(&self.0, name, &error))?;
         Ok(RepositoryLossView { damaged_files: deleted, ..differences.into_view() })
     }
@@ -220,6 +227,23 @@ impl Repositories for DaemonApiService {
 }
 
 impl DaemonApiService {
+    /// Whoever adds the repository again has no inventory, and would prune the data of a vanished backup.
+    async fn check_no_backup_is_missing(&self, repository: &BackupRepository) -> Result<(), ApiError> {
+        if repository.inventory.backups.is_empty() {
+            return Ok(());
+        }
+
+        let _permit = api_permit(&self.0).await?;
+        // A repository whose storage is gone can be removed.
+        let Ok(worker) = workers::open(&self.0, repository).await else { return Ok(()) };
+        let missing = Inventory { api: self, repository, worker: &worker }.compare().await?.missing;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let todo = format!("{}; or add --force", loss_remedy(&repository.name));
+        Err(ApiError::new(ErrorCode::DataLossRisk, missing_text(&missing)).todo(todo))
+    }
+
     /// The settings after a change, with a new name for the secrets.
     fn changed_settings(
         &self,

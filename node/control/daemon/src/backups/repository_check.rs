@@ -12,7 +12,7 @@ use pollux_state::{
 };
 
 use super::{
-    maintenance::{lost_key_file_text, repaired_files_text},
+    maintenance::{lost_key_file_text, repaired_files_text, report_findings},
     views,
     workers::{self, api_permit, find_repository, repository_by_id, worker_error},
 };
@@ -79,6 +79,7 @@ impl DaemonApiService {
         let _permit = api_permit(&self.0).await?;
         let worker = workers::open_for_repairs(&self.0, repository).await?;
         let findings = worker.check_recovery_key().await.map_err(|error| worker_error(&self.0, name, &error))?;
+        report_findings(self, repository, &findings).await;
 
         if findings.is_key_file_lost {
             return Err(ApiError::new(

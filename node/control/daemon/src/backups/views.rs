@@ -42,16 +42,17 @@ fn pruned(task: &BackupTask) -> Option<PruneResult> {
     Some(PruneResult { used_bytes, deleted_bytes, pending_bytes: pending_bytes.unwrap_or_default() })
 }
 
-pub(super) fn backup(repository: &str, info: BackupInfo) -> BackupView {
+pub(super) fn backup(repository: &BackupRepository, info: BackupInfo) -> BackupView {
     let BackupInfo { id, vm, job, time, quiesced, proven, disk_bytes, added_bytes, vm_identity: _ } = info;
     BackupView {
         id: backup_id(id),
-        repository: repository.into(),
+        repository: repository.name.clone(),
         vm,
         time,
         job,
         quiesced,
         proven,
+        damaged: repository.damage.as_ref().is_some_and(|damage| damage.backups.contains(&id)),
         disk_bytes,
         added_bytes,
     }

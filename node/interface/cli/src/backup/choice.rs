@@ -159,6 +159,6 @@ impl BackupChoice {
         let id = self.id.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
         let time = self.at.map(|at| format!(" from {} or earlier", format_time(at))).unwrap_or_default();
         let error = ApiError::new(ErrorCode::BackupNotFound, format!("there is no backup{id} of VM {}{time}", self.vm));
-        error.vm(&self.vm).todo("see `pollux backup list` and `pollux repo list`").into()
+        error.vm(&self.vm).todo("a backup has the name that its VM had at the time; see `pollux backup list`").into()
     }
 }

@@ -195,7 +195,7 @@ fn printable(text: &str) -> String {
 }
 
 fn notes(backup: &BackupView) -> String {
-    let notes = [(backup.quiesced, "quiesced"), (backup.proven, "proven")];
+    let notes = [(backup.damaged, "DAMAGED"), (backup.quiesced, "quiesced"), (backup.proven, "proven")];
     notes.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect::<Vec<_>>().join(", ")
 }
 

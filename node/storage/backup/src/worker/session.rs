@@ -67,8 +67,11 @@ impl Session {
                 reply(BackupList { backups: backups.map(info).collect(), damaged_files: catalog.damaged_files })
             }
             Request::Begin { vm_identity, last, disks } => {
-                verifier()?.ensure_key_file()?;
-                reply(self.begin(repository()?, &vm_identity, last, &disks)?)
+                reply(self.begin(verifier()?, &vm_identity, last, &disks)?)
+            }
+            Request::Abort => {
+                self.close();
+                reply(())
             }
             Request::Write { disk, range } => reply(self.write(&disk, &range, data)?),
             Request::Commit(info, files) => reply(self.commit(info, &files)?),
@@ -177,12 +180,15 @@ impl Session {
 
     fn begin(
         &self,
-        repository: &Repository,
+        verifier: &Verifier,
         vm_identity: &str,
         last: Option<u64>,
         disks: &[(String, u64)],
     ) -> Result<BackupPlan, WorkerError> {
         self.close();
+        let repository = &verifier.repository;
+        let mut findings = verifier.ensure_key_file()?;
+
         // The catalog first, so that the index covers the base.
         let own = repository.catalog()?.backups.into_iter().filter(|it| it.metadata.vm_uuid == vm_identity);
         let base = own.max_by_key(|it| (Some(it.metadata.id.0) == last, it.metadata.time));
@@ -192,8 +198,11 @@ impl Session {
             let ranges = writer.add_disk(name, *size, base.as_ref())?;
             needed.push(VolumeChunkSet::from_iter(ranges).coarsen(NEEDED_RUNS_MAX));
         }
+        if let Some(report) = writer.take_found_damage() {
+            verifier.add_findings(report, &mut findings)?;
+        }
         *self.writer.write() = Some(writer);
-        Ok(BackupPlan { base: base.as_ref().map(info), needed })
+        Ok(BackupPlan { base: base.as_ref().map(info), needed, findings })
     }
 
     fn write(&self, disk: &str, range: &Range<u64>, data: &[u8]) -> Result<u64, WorkerError> {

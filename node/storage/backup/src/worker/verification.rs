@@ -1,6 +1,6 @@
 //! Checks all that a restore in a new cluster needs from the repository, and repairs it if that is allowed.
 
-use pollux_repository::{RecoveryKey, Repository, RepositoryError, StoreError};
+use pollux_repository::{RecoveryKey, Repository, RepositoryError, StoreError, VerifyReport};
 
 use super::session::info;
 use crate::protocol::VerifyFindings;
@@ -22,7 +22,15 @@ impl Verifier {
             None | Some(Err(RepositoryError::Store(StoreError::Full))) => self.repository.verify_read_only(percent)?,
             Some(report) => report?,
         };
+        self.add_findings(report, &mut findings)?;
+        Ok(findings)
+    }
 
+    pub(super) fn add_findings(
+        &self,
+        report: VerifyReport,
+        findings: &mut VerifyFindings,
+    ) -> Result<(), RepositoryError> {
         // A backup that was deleted meanwhile may have lost its data rightly.
         let catalog = self.repository.catalog()?;
         let damaged = catalog.backups.iter().filter(|backup| report.damaged_backups.contains(&backup.metadata.id));
@@ -31,7 +39,7 @@ impl Verifier {
         let unrepaired = report.damaged_files.into_iter().filter(|path| !report.repaired_files.contains(path));
         findings.damaged_files.extend(unrepaired);
         findings.repaired_files.extend(report.repaired_files);
-        Ok(findings)
+        Ok(())
     }
 
     pub(super) fn check_recovery_key(&self) -> Result<VerifyFindings, RepositoryError> {
@@ -52,11 +60,10 @@ impl Verifier {
     }
 
     /// Rewrites a lost key file, without which a new backup would not outlive the cluster.
-    pub(super) fn ensure_key_file(&self) -> Result<(), RepositoryError> {
-        if !self.repository.has_intact_key_files()? {
-            let files = self.check_recovery_key()?.repaired_files;
-            tracing::warn!(?files, "files of the repository were damaged, and were rewritten; check its storage");
+    pub(super) fn ensure_key_file(&self) -> Result<VerifyFindings, RepositoryError> {
+        if self.is_config_rewritten || !self.repository.has_intact_key_files()? {
+            return self.check_recovery_key();
         }
-        Ok(())
+        Ok(VerifyFindings::default())
     }
 }
