@@ -65,7 +65,9 @@ pub enum PoolOpenError {
         name: String,
     },
     /// The directory has another pool's marker.
-    #[error("{path} is already pool {name} of {node} in cluster {cluster}; use an empty directory")]
+    #[error(
+        "{path} is already pool {name} of {node} in cluster {cluster}; mount the right file system there, or use an empty directory for a new pool"
+    )]
     Taken {
         /// The directory.
         path: PathBuf,
