@@ -22,6 +22,8 @@ use crate::{
     peers::{rpc::ask, rpc_client},
 };
 
+/// The longest wait for a daemon that is still starting.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for examining and marking a directory, or for formatting a device, in milliseconds.
 const CLAIM_TIMEOUT_MS: u64 = 20_000;
 
@@ -70,6 +72,8 @@ pub(crate) async fn add_local_pool(
     name: String,
     path: String,
 ) -> Result<(PoolId, u64), ApiError> {
+    // A node counts as alive a moment before it manages its storage, and then its VMs.
+    let _ = tokio::time::timeout(STARTUP_TIMEOUT, daemon.vms.wait()).await;
     let volumes = daemon.volumes().cloned().ok_or_else(starting_error)?;
     if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
         tracing::debug!(%error, "validating the pool against local state");
