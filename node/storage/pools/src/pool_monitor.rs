@@ -12,7 +12,7 @@ use futures::future::join_all;
 use pollux_disk::{Pool, PoolDirectoryError};
 use pollux_state::id::PoolId;
 use pollux_wire::rpc_error_codes::error_chain;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{NodeStorage, local_pools::MARKER, pool_health::PoolHealth, pool_thread};
 
@@ -36,7 +36,7 @@ impl NodeStorage {
             };
 
             let opened = Instant::now();
-            let failure = wait_for_failure(pool, &health).await;
+            let failure = wait_for_failure(pool, &health, &self.0.recheck).await;
             if opened.elapsed() >= REMOUNT_DELAY_MAX {
                 remount_delay = REMOUNT_DELAY_MIN;
             }
@@ -69,7 +69,7 @@ impl NodeStorage {
 }
 
 /// Keeps `health` up to date until the pool's file system fails, and returns that failure.
-async fn wait_for_failure(pool: Pool, health: &PoolHealth) -> PoolDirectoryError {
+async fn wait_for_failure(pool: Pool, health: &PoolHealth, recheck: &watch::Sender<()>) -> PoolDirectoryError {
     // Opening the pool has just written to it.
     let mut last_write = Instant::now();
     loop {
@@ -84,6 +84,10 @@ async fn wait_for_failure(pool: Pool, health: &PoolHealth) -> PoolDirectoryError
         if last_write.elapsed() >= WRITE_INTERVAL {
             let written = pool.clone();
             if let Ok(result) = health.timed(pool_thread::run(move || written.test_write())).await {
+                // Its directory may have been deleted. Open replicas would go on taking writes, and count as in sync.
+                if result.is_err() {
+                    recheck.send_replace(());
+                }
                 health.record_test_write(result);
             }
             last_write = Instant::now();
