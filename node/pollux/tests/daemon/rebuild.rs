@@ -35,7 +35,9 @@ fn wait_replicas(cluster: &TestCluster, on: &str, name: &str, nodes: &[&str]) {
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn replicas_of_a_dead_founder_are_rebuilt_in_another_rack() {
-    let mut cluster = with_pools(4);
+    // A leader keeps its vote, so the voters below depend on who leads.
+    let mut cluster = TestCluster::led_by_n1(4);
+    cluster.add_pools("fast");
     for (node, rack) in [("n1", "a"), ("n2", "b"), ("n3", "b"), ("n4", "c")] {
         cluster.run(&format!("node set {node} --rack {rack}")).success();
     }
