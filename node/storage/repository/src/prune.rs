@@ -23,7 +23,8 @@ pub const DELETION_DELAY: Duration = Duration::from_secs(23 * 3600);
 pub struct PruneReport {
     /// The data that backups need.
     pub used_bytes: u64,
-    /// The packs that were deleted; for an immediate prune, less those that it wrote. With object lock they take space until that expires.
+    /// The packs that were deleted; for an immediate prune, less those that it wrote. With object lock they take space
+    /// until that expires.
     pub deleted_bytes: u64,
     /// The unneeded packs that a later prune deletes. After an immediate one, the unneeded data in packs that stay.
     pub pending_bytes: u64,

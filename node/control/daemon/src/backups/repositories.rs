@@ -227,7 +227,7 @@ impl Repositories for DaemonApiService {
 }
 
 impl DaemonApiService {
-    /// Whoever adds the repository again has no inventory, and would prune the data of a vanished backup.
+    /// The inventory ends with the removal, so a later prune would delete the data of a vanished backup.
     async fn check_no_backup_is_missing(&self, repository: &BackupRepository) -> Result<(), ApiError> {
         if repository.inventory.backups.is_empty() {
             return Ok(());
