@@ -4,7 +4,7 @@
 //! `rustic_core`'s own repair is not used: it removes the packs that a backup adds meanwhile, and panics on a short
 //! pack.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use rustic_core::{
     FileType, Id,
@@ -61,13 +61,16 @@ impl Repository {
 
     /// Removes the packs from the index that await their deletion, and are gone already. restic deletes them without
     /// knowing of that list, and `rustic_core` would try to read their trees.
-    pub(crate) fn forget_deleted_packs(&self, lock: &RepositoryLock) -> Result<(), RepositoryError> {
+    pub(crate) fn forget_deleted_packs(
+        &self,
+        lock: &RepositoryLock,
+        stored: &HashMap<Id, u64>,
+    ) -> Result<(), RepositoryError> {
         let rustic = self.rustic(Some(lock))?;
-        let stored = self.file_ids(FileType::Pack)?;
         for id in self.file_ids(FileType::Index)? {
             let mut file: IndexFile = rustic.get_file(&IndexId::from(id))?;
             let listed = file.packs_to_delete.len();
-            file.packs_to_delete.retain(|pack| stored.contains(&*pack.id));
+            file.packs_to_delete.retain(|pack| stored.contains_key(&*pack.id));
             if file.packs_to_delete.len() < listed {
                 self.replace_index_file(lock, id, &file)?;
             }

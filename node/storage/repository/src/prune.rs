@@ -79,8 +79,8 @@ impl Repository {
         let lock = self.lock(LockMode::Exclusive)?;
         let trees = self.cache.as_ref().and_then(|cache| tempfile::tempdir_in(cache).ok());
         let rustic = self.rustic_with_tree_cache(Some(&lock), trees.as_ref().map(tempfile::TempDir::path))?;
-        self.forget_deleted_packs(&lock)?;
         let stored_before = self.pack_sizes()?;
+        self.forget_deleted_packs(&lock, &stored_before)?;
         if let Some(room) = self.room_for_repacking()? {
             // By default a prune rewrites up to a tenth of the repository.
             let usual = if options.instant_delete { u64::MAX } else { stored_before.values().sum::<u64>() / 10 };
