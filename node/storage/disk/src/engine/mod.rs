@@ -150,11 +150,7 @@ pub(crate) enum NowaitIoResult {
 /// Fills `buffer` from `offset` if that needs no waiting, because the data is in the page cache.
 pub(crate) fn read_nowait(file: &File, offset: u64, buffer: &mut [u8]) -> NowaitIoResult {
     let wanted = buffer.len();
-    classify(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT), wanted)
-}
-
-fn classify(result: Result<usize, Errno>, wanted: usize) -> NowaitIoResult {
-    match result {
+    match preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
         Ok(bytes) if bytes == wanted => NowaitIoResult::Done,
         Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => NowaitIoResult::Unsupported,
         Ok(_) | Err(_) => NowaitIoResult::WouldBlock,
