@@ -88,10 +88,10 @@ fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &Cha
     if let Err(error) = injector.begin(fault) {
         return FaultOutcome::Missed(error.to_string());
     }
-    // The downtime after a shutdown counts from the last host's exit, which `end` waits for.
-    if !matches!(fault, Fault::Ups { .. }) {
-        interrupt.sleep(fault.duration());
+    if let Err(error) = injector.wait_for_full_effect(fault) {
+        return FaultOutcome::Stuck(error.to_string());
     }
+    interrupt.sleep(fault.duration());
     injector.end(fault).map_or_else(|error| FaultOutcome::Stuck(error.to_string()), |()| FaultOutcome::Completed)
 }
 

@@ -73,6 +73,14 @@ pub trait ChaosFaultInjector {
     /// It did not take effect.
     fn begin(&self, fault: &Fault) -> Result<(), FaultInjectionError>;
 
+    /// Waits for a fault that takes effect gradually. Its duration counts from then.
+    ///
+    /// # Errors
+    /// The cluster is stuck halfway.
+    fn wait_for_full_effect(&self, _fault: &Fault) -> Result<(), FaultInjectionError> {
+        Ok(())
+    }
+
     /// Ends a fault that has begun, unless it has ended by itself.
     ///
     /// # Errors
@@ -120,6 +128,12 @@ impl ChaosFaultInjector for LabInjector<'_> {
         }
     }
 
+    fn wait_for_full_effect(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
+        let Fault::Ups { .. } = fault else { return Ok(()) };
+        let slow = self.testbed.wait_for_shutdown()?;
+        if slow.is_empty() { Ok(()) } else { Err(FaultInjectionError::GuestsNotOff(slow)) }
+    }
+
     fn end(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         let lab = &self.testbed.lab;
         let ended = match *fault {
@@ -127,7 +141,7 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::Pause { node: number, .. } => lab.resume(&node(number)),
             Fault::Cut { .. } => lab.heal(None).map(drop),
             Fault::Rack { nodes, .. } => nodes.into_iter().try_for_each(|it| lab.launch(&node(it))),
-            Fault::Ups { duration, .. } => return self.boot_after_shutdown(duration),
+            Fault::Ups { .. } => self.testbed.nodes.hosts().iter().try_for_each(|host| lab.launch(host.name())),
             Fault::Unplug { node: number, port, .. } => lab.set_plugged(&node(number), port, true).map(drop),
             Fault::UplinkBlip { node: number } => {
                 lab.set_plugged(&node(number), LabPort::Uplink, true)?;
@@ -154,20 +168,6 @@ impl LabInjector<'_> {
             return Err(FaultInjectionError::DaemonNotRunning(name.to_owned()));
         };
         Ok(NodePools { directories: &self.testbed.disks, node: name.to_owned(), daemon: pid })
-    }
-
-    /// Waits until all hosts are off, and boots them after `downtime`.
-    fn boot_after_shutdown(&self, downtime: Duration) -> Result<(), FaultInjectionError> {
-        let slow = self.testbed.wait_for_shutdown()?;
-        if !slow.is_empty() {
-            return Err(FaultInjectionError::GuestsNotOff(slow));
-        }
-
-        self.testbed.interrupt.sleep(downtime);
-        for host in self.testbed.nodes.hosts() {
-            self.testbed.lab.launch(host.name())?;
-        }
-        Ok(())
     }
 
     /// A lost uplink stays a problem for half a minute, so it cannot be missed.
