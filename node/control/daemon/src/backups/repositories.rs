@@ -101,15 +101,8 @@ impl Repositories for DaemonApiService {
             return Err(ApiError::new(ErrorCode::DataLossRisk, message).todo(todo));
         }
 
-        // Afterwards nobody has the key from which a damaged key file can be rewritten.
-        if !request.force
-            && let Err(error) = self.check_recovery_key(repository).await
-            && error.code == ErrorCode::BackupDamaged
-        {
-            return Err(ApiError::new(ErrorCode::DataLossRisk, error.message).todo("repair it first, or add --force"));
-        }
         if !request.force {
-            self.check_no_backup_is_missing(repository).await?;
+            self.check_safe_to_remove(repository).await?;
         }
         self.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
         Ok(views::repository(&state, repository))
@@ -227,15 +220,23 @@ impl Repositories for DaemonApiService {
 }
 
 impl DaemonApiService {
-    /// The inventory ends with the removal, so a later prune would delete the data of a vanished backup.
-    async fn check_no_backup_is_missing(&self, repository: &BackupRepository) -> Result<(), ApiError> {
+    /// Refuses if the repository has damage that only this cluster knows of, or can repair.
+    async fn check_safe_to_remove(&self, repository: &BackupRepository) -> Result<(), ApiError> {
+        let _permit = api_permit(&self.0).await?;
+        // A repository whose storage is gone can be removed.
+        let Ok(worker) = workers::open_for_repairs(&self.0, repository).await else { return Ok(()) };
+
+        // Afterwards nobody has the key from which a damaged key file can be rewritten.
+        if let Err(error) = self.check_recovery_key_with(&worker, repository).await
+            && error.code == ErrorCode::BackupDamaged
+        {
+            return Err(ApiError::new(ErrorCode::DataLossRisk, error.message).todo("repair it first, or add --force"));
+        }
+
+        // The inventory ends with the removal, so a later prune would delete the data of a vanished backup.
         if repository.inventory.backups.is_empty() {
             return Ok(());
         }
-
-        let _permit = api_permit(&self.0).await?;
-        // A repository whose storage is gone can be removed.
-        let Ok(worker) = workers::open(&self.0, repository).await else { return Ok(()) };
         let missing = Inventory { api: self, repository, worker: &worker }.compare().await?.missing;
         if missing.is_empty() {
             return Ok(());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use pollux_api::{ApiError, ErrorCode, RepositoryCheckView, RepositoryHostCheck};
-use pollux_backup::LocationHazard;
+use pollux_backup::{BackupWorker, LocationHazard};
 use pollux_state::{
     backup::{BackupRepository, RepositoryId},
     feature_level::BACKUP_INVENTORY_SINCE,
@@ -75,9 +75,18 @@ impl DaemonApiService {
 
     /// Opens the repository as a new cluster would, and repairs what prevents that. Returns a warning if it was damaged.
     pub(super) async fn check_recovery_key(&self, repository: &BackupRepository) -> Result<Option<String>, ApiError> {
-        let name = &repository.name;
         let _permit = api_permit(&self.0).await?;
         let worker = workers::open_for_repairs(&self.0, repository).await?;
+        self.check_recovery_key_with(&worker, repository).await
+    }
+
+    /// The same, by a worker that was opened for repairs.
+    pub(super) async fn check_recovery_key_with(
+        &self,
+        worker: &BackupWorker,
+        repository: &BackupRepository,
+    ) -> Result<Option<String>, ApiError> {
+        let name = &repository.name;
         let findings = worker.check_recovery_key().await.map_err(|error| worker_error(&self.0, name, &error))?;
         report_findings(self, repository, &findings).await;
 
