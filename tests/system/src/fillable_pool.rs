@@ -2,12 +2,11 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
 };
 
-use crate::{SETTLE, TestCluster, disk_ballast_file, wait_for};
+use crate::{SETTLE, TestCluster, disk_ballast_file, frozen_file_system::FrozenFileSystem, wait_for};
 
 /// A pool on a loop device. It is mounted only in the daemon's namespace, until the daemon exits.
 #[derive(Debug)]
@@ -19,17 +18,6 @@ pub struct FillableTestPool {
     mount_point: PathBuf,
     /// The process ID of that daemon.
     daemon: i32,
-}
-
-/// A frozen file system, which is thawed on drop.
-#[derive(Debug)]
-pub struct FrozenPool(Child);
-
-impl Drop for FrozenPool {
-    fn drop(&mut self) {
-        // This closes its standard input first.
-        let _ = self.0.wait();
-    }
 }
 
 /// Its name.
@@ -121,16 +109,8 @@ impl FillableTestPool {
     /// If that fails.
     #[track_caller]
     #[must_use]
-    pub fn freeze(&self) -> FrozenPool {
-        // From its working directory the shell can thaw it even after the daemon's namespace is gone.
-        let script = "fsfreeze --freeze . && echo frozen && read -r _; fsfreeze --unfreeze .";
-        let mut shell = Command::new("sh");
-        shell.args(["-c", script]).current_dir(&self.directory).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut shell = shell.spawn().expect("a shell starts");
-        let mut line = String::new();
-        BufReader::new(shell.stdout.take().expect("it is piped")).read_line(&mut line).expect("it can be read");
-        assert_eq!(line, "frozen\n");
-        FrozenPool(shell)
+    pub fn freeze(&self) -> FrozenFileSystem {
+        FrozenFileSystem::at(&self.directory)
     }
 
     /// Unmounts it once the daemon has closed all its files, and mounts it again.

@@ -27,6 +27,7 @@ mod daemon_stack_dumps;
 pub mod debian_guest;
 mod disk_ballast_file;
 pub mod fillable_pool;
+pub mod frozen_file_system;
 pub mod guest_client;
 pub mod guest_image;
 pub mod guest_safety_monitor;

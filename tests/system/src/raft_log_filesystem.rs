@@ -2,13 +2,11 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
 };
 
-use crate::{TestCluster, disk_ballast_file, fillable_pool::run_program};
+use crate::{TestCluster, disk_ballast_file, fillable_pool::run_program, frozen_file_system::FrozenFileSystem};
 
 /// The file system of a node's log. It is mounted only in the daemon's namespace, until the daemon exits.
 #[derive(Debug)]
@@ -82,27 +80,7 @@ impl FillableRaftLogMount {
     /// If that fails.
     #[track_caller]
     #[must_use]
-    pub fn freeze(&self) -> RaftLogDiskFreezeGuard {
-        // The script unfreezes when its input closes, so even if this process is killed: writers blocked on a frozen
-        // disk cannot be killed.
-        let script = "fsfreeze --freeze \"$1\" && echo hangs && read -r _; fsfreeze --unfreeze \"$1\"";
-        let mut command = Command::new("sh");
-        command.args(["-c", script, "sh"]).arg(&self.directory).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().expect("a shell can be started");
-        let mut output = String::new();
-        BufReader::new(child.stdout.take().expect("it is piped")).read_line(&mut output).expect("text");
-        assert_eq!(output, "hangs\n", "{} does not freeze", self.directory.display());
-        RaftLogDiskFreezeGuard(child)
-    }
-}
-
-/// Keeps a disk frozen until dropped.
-#[derive(Debug)]
-pub struct RaftLogDiskFreezeGuard(Child);
-
-impl Drop for RaftLogDiskFreezeGuard {
-    fn drop(&mut self) {
-        drop(self.0.stdin.take());
-        let _ = self.0.wait();
+    pub fn freeze(&self) -> FrozenFileSystem {
+        FrozenFileSystem::at(&self.directory)
     }
 }
