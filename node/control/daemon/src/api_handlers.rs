@@ -393,13 +393,13 @@ impl Cluster for DaemonApiService {
         let mut seen = self.observations(&health);
         let pools = self.pool_reports(&state, &seen).await;
         self.add_storage(&state, &pools, &mut seen).await;
-        let (space, planned) = (storage::space_by_pool(&pools), state.clone());
+        let planned = state.clone();
         let mut healing =
             pollux_http::blocking(move || crate::healing::status::healing_status(&planned, &seen).tasks).await?;
         healing.retain(|task| task.vm.as_ref() == Some(&vm.spec.name));
         let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
         let mut troubles: Vec<Problem> =
-            disks.filter_map(|volume| storage::volume_problem(&state, volume, &down, &space)).collect();
+            disks.filter_map(|volume| storage::volume_problem(&state, volume, &down, &pools)).collect();
         match lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)) {
             Some(of_host) => troubles.push(of_host),
             None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),

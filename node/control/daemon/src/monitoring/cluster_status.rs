@@ -82,7 +82,7 @@ impl ClusterReports {
         let (gaps, cannot_restart) = problems::ha_problems(&state, &down, daemon.wall.now());
         let found = [
             problems::collect(&state, &consensus, &nodes, quorum),
-            storage::volume_problems(&state, &down, &space),
+            storage::volume_problems(&state, &down, &pools),
             planned.problems,
             storage::failed_pool_problems(&state, &pools),
             storage::capacity_problems(&state, &space),

@@ -1,14 +1,14 @@
 //! Problems of volumes, and their remedies.
 
 use pollux_api::{Problem, ProblemCode};
-use pollux_pools::PoolCapacity;
+use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
-    id::ReplicaId,
+    id::{PoolId, ReplicaId},
     volume::{Volume, VolumeHoldPurpose},
 };
 
-use super::{SpaceByPool, views};
+use super::views;
 use crate::api_helpers::DownNodes;
 
 /// Why a replica is not usable.
@@ -21,16 +21,18 @@ enum ReplicaUnusableReason {
     Behind,
     /// It lacks writes, and its pool is full.
     Full,
+    /// It lacks writes, and its pool cannot be used.
+    PoolFailed,
 }
 
 /// Problems of degraded and unavailable volumes. Those that only wait for a down host are reported with that host.
-pub(crate) fn volume_problems(state: &ClusterState, down: &DownNodes, space: &SpaceByPool) -> Vec<Problem> {
+pub(crate) fn volume_problems(state: &ClusterState, down: &DownNodes, pools: &[PoolUsage]) -> Vec<Problem> {
     let waits = |volume: &Volume| {
-        let faults = faults(state, volume, down, space);
+        let faults = faults(state, volume, down, pools);
         !faults.is_empty() && faults.iter().all(|(_, fault)| matches!(fault, ReplicaUnusableReason::Down(_)))
     };
     let volumes = state.volumes.values().filter(|volume| interrupted_import(state, volume).is_some() || !waits(volume));
-    volumes.filter_map(|volume| volume_problem(state, volume, down, space)).collect()
+    volumes.filter_map(|volume| volume_problem(state, volume, down, pools)).collect()
 }
 
 /// The problem of one volume.
@@ -38,12 +40,12 @@ pub(crate) fn volume_problem(
     state: &ClusterState,
     volume: &Volume,
     down: &DownNodes,
-    space: &SpaceByPool,
+    pools: &[PoolUsage],
 ) -> Option<Problem> {
     if let Some(problem) = interrupted_import(state, volume) {
         return Some(problem);
     }
-    let faults = faults(state, volume, down, space);
+    let faults = faults(state, volume, down, pools);
     let (place, first) = faults.first()?;
     let (all, name) = (state.wanted_replicas(volume), &volume.name);
     let is_usable = |id: &&ReplicaId| volume.set.contains(id) && fault(state, volume, **id, down).is_none();
@@ -64,7 +66,7 @@ pub(crate) fn volume_problem(
         if let Some(older) = older {
             let lost = faults
                 .iter()
-                .find(|(_, fault)| !matches!(fault, ReplicaUnusableReason::Behind | ReplicaUnusableReason::Full));
+                .find(|(_, fault)| matches!(fault, ReplicaUnusableReason::Failed(_) | ReplicaUnusableReason::Down(_)));
             todo = format!(
                 "{}; if that is permanently lost, there is an older copy in {older}: `pollux volume accept {name} \
                  --from {older} --operator YOU`",
@@ -88,15 +90,25 @@ fn faults(
     state: &ClusterState,
     volume: &Volume,
     down: &DownNodes,
-    space: &SpaceByPool,
+    pools: &[PoolUsage],
 ) -> Vec<(String, ReplicaUnusableReason)> {
     let faulty = volume.replicas.iter().filter_map(|(id, replica)| {
-        let fault = fault(state, volume, *id, down)?;
-        let is_full = matches!(fault, ReplicaUnusableReason::Behind)
-            && space.get(&replica.pool).is_some_and(PoolCapacity::is_full);
-        Some((state.pool_location(replica.pool), if is_full { ReplicaUnusableReason::Full } else { fault }))
+        let fault = match fault(state, volume, *id, down)? {
+            ReplicaUnusableReason::Behind => why_behind(replica.pool, pools),
+            other => other,
+        };
+        Some((state.pool_location(replica.pool), fault))
     });
     faulty.collect()
+}
+
+/// A replica that lacks writes resyncs only if its pool works and has space.
+fn why_behind(pool: PoolId, pools: &[PoolUsage]) -> ReplicaUnusableReason {
+    match pools.iter().find(|usage| usage.pool == pool).map(|usage| &usage.space) {
+        Some(Err(_)) => ReplicaUnusableReason::PoolFailed,
+        Some(Ok(space)) if space.is_full() => ReplicaUnusableReason::Full,
+        Some(Ok(_)) | None => ReplicaUnusableReason::Behind,
+    }
 }
 
 /// The problem of an import that ended before the volume was complete.
@@ -136,6 +148,7 @@ impl ReplicaUnusableReason {
             Self::Down(node) => format!("the one in {place} is unreachable, because {node} is down"),
             Self::Behind => format!("the one in {place} lacks writes"),
             Self::Full => format!("the one in {place} lacks writes, and waits until that pool has free space"),
+            Self::PoolFailed => format!("the one in {place} lacks writes, and waits until that pool works again"),
         }
     }
 
@@ -150,6 +163,10 @@ impl ReplicaUnusableReason {
             Self::Behind => {
                 format!("none, it resyncs automatically; see the progress with `pollux volume show {volume}`")
             }
+            Self::PoolFailed => format!(
+                "repair {place}, and the replica resyncs automatically; or replace it: `pollux volume replica add \
+                 {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
+            ),
             Self::Full => format!(
                 "free space in {place}, and the replica resyncs automatically; or replace it: `pollux volume replica \
                  add {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
@@ -162,16 +179,18 @@ impl ReplicaUnusableReason {
 mod tests {
     use std::collections::BTreeSet;
 
+    use pollux_pools::PoolCapacity;
     use pollux_state::{
-        id::{Incarnation, NodeId, Owner, PoolId},
+        id::{Incarnation, NodeId, Owner},
         volume::OfflineVolumeHold,
     };
+    use pollux_wire::rpc_error_codes::RemoteError;
 
     use super::*;
     use crate::test_states::{mirrored_volume, three_nodes};
 
     fn problem_of(volume: &Volume, down: &[u64]) -> Option<Problem> {
-        volume_problem(&three_nodes(), volume, &down.iter().copied().map(NodeId).collect(), &SpaceByPool::new())
+        volume_problem(&three_nodes(), volume, &down.iter().copied().map(NodeId).collect(), &[])
     }
 
     #[test]
@@ -183,14 +202,18 @@ mod tests {
         assert!(problem.what.starts_with("volume data has 1 of 2 replicas in sync"), "{problem:?}");
 
         let (none, down) = (DownNodes::new(), DownNodes::from([NodeId(2)]));
-        assert!(volume_problems(&state, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
+        assert!(volume_problems(&state, &down, &[]).is_empty(), "it is reported with its host");
 
         let behind = Volume { set: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
         let problem = problem_of(&behind, &[]).expect("one is behind");
         assert!(problem.what.contains("lacks writes") && problem.todo.starts_with("none, "), "{problem:?}");
         let full = PoolCapacity { size: 1 << 30, free: 4096, ..PoolCapacity::default() };
-        let problem = volume_problem(&state, &behind, &none, &[(PoolId(2), full)].into()).expect("it waits for space");
+        let problem = volume_problem(&state, &behind, &none, &[PoolUsage { pool: PoolId(2), space: Ok(full) }])
+            .expect("it waits for space");
         assert!(problem.what.contains("waits until") && problem.todo.starts_with("free space"), "{problem:?}");
+        let hung = PoolUsage { pool: PoolId(2), space: Err(RemoteError("it does not respond".into())) };
+        let problem = volume_problem(&state, &behind, &none, &[hung]).expect("it waits for its pool");
+        assert!(problem.todo.starts_with("repair "), "{problem:?}");
 
         let mut failed = healthy.clone();
         failed.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("its log is torn".into());
