@@ -1,6 +1,6 @@
 //! The shutdown of the whole cluster as users see it: its API and its problems.
 
-use pollux_api::{ApiError, ClusterShutdownView, ErrorCode, Problem, ProblemCode};
+use pollux_api::{ApiError, Blocker, ClusterShutdownView, ErrorCode, Problem, ProblemCode};
 use pollux_state::{
     ClusterState, Command,
     shutdown::{ShutdownPhase, ShutdownReason},
@@ -99,6 +99,12 @@ pub(crate) fn vm_problem(state: &ClusterState, vm: &Vm) -> Option<Problem> {
     };
     let name = &vm.spec.name;
     Some(Problem::new(ProblemCode::ShutDown, format!("VM {name} has to stay off: {why}"), todo).vms([name]))
+}
+
+/// The shutdown that a new VM waits for.
+pub(crate) fn blocker(state: &ClusterState, name: &str) -> Option<Blocker> {
+    let problem = vm_problem(state, state.vm_named(name)?)?;
+    Some(Blocker::new("phase", format!("{}; {}", problem.what, problem.todo)))
 }
 
 /// Refuses to start a VM that a shutdown keeps off.
