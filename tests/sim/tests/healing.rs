@@ -14,6 +14,12 @@ fn rebuilds_restore_redundancy_and_come_to_rest() {
     assert!(total.milestones.by_name().values().all(|times| *times > 0), "too little happened: {total:?}");
 }
 
+/// The source of a waiting copy returns while the leader's plan, which has given its place to another, is on its way.
+#[test]
+fn waiting_copy_resumes_beside_those_that_took_its_place() {
+    run(11_140, &HealingSimSettings::default()).unwrap();
+}
+
 fn assert_detected(settings: &HealingSimSettings, rule: &str) {
     let failure = (0..HealingNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
     let failure = failure.expect("the simulation did not detect the defect");

@@ -15,7 +15,7 @@ use pollux_state::{
     node::HostCapabilities,
     outage_event_dedup::NodeOrQuorumChange,
     settings::RebuildPolicy,
-    volume::{Volume, VolumeHoldPurpose},
+    volume::{Replica, Volume, VolumeHoldPurpose},
 };
 
 use super::{
@@ -59,6 +59,8 @@ pub(super) struct HealingWorld {
     pub(super) uplinks: BTreeMap<NodeId, ModelUplink>,
     /// The data that each replica holds.
     pub(super) stored: BTreeMap<ReplicaId, u64>,
+    /// The volumes that could be copied when the leader made its last plan.
+    pub(super) with_source: BTreeSet<VolumeId>,
     pub(super) outcome: HealingSimOutcome,
 }
 
@@ -82,6 +84,7 @@ impl HealingWorld {
             hosts,
             uplinks: BTreeMap::new(),
             stored,
+            with_source: BTreeSet::new(),
             outcome,
         }
     }
@@ -172,6 +175,7 @@ impl HealingWorld {
                 self.append(NodeId(1), Command::Observed { what })?;
             }
         }
+        self.with_source = self.volumes_with_source();
         let plan =
             rebuild::plan_with(&self.state, &self.observe(), self.settings.control.map(HealingNegativeControl::defect));
         if plan.waiting.values().any(|wait| matches!(wait, RebuildWait::Blocked(RebuildBlocker::NoPool(_)))) {
@@ -194,6 +198,12 @@ impl HealingWorld {
         }
         self.now += 1_000;
         Ok(useful_steps)
+    }
+
+    fn volumes_with_source(&self) -> BTreeSet<VolumeId> {
+        let is_source = |replica: &Replica| replica.failed.is_none() && self.is_serving(NodeId(replica.pool.0));
+        let has_source = |volume: &&Volume| volume.set.iter().any(|id| is_source(&volume.replicas[id]));
+        self.state.volumes.values().filter(has_source).map(|volume| volume.id).collect()
     }
 
     fn observe(&self) -> Observations {

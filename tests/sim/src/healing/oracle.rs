@@ -70,8 +70,9 @@ impl HealingWorld {
             volume,
             "a rebuild began in a read-only pool",
         )?;
-        let has_source = |it: &Volume| it.set.iter().any(|id| self.is_serving(node_of(it, *id)));
-        let copies = self.replicas_on(to).filter(|(it, id)| it.replicas[id].filling && has_source(it)).count();
+        let is_running =
+            |(copied, id): &(&Volume, ReplicaId)| copied.replicas[id].filling && self.with_source.contains(&copied.id);
+        let copies = self.replicas_on(to).filter(is_running).count();
         ensure(copies <= COPIES_PER_NODE_MAX, volume, "a node receives too many copies at once")
     }
 
