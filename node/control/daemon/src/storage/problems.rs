@@ -93,10 +93,10 @@ fn faults(
     pools: &[PoolUsage],
 ) -> Vec<(String, ReplicaUnusableReason)> {
     let faulty = volume.replicas.iter().filter_map(|(id, replica)| {
-        let fault = match fault(state, volume, *id, down)? {
-            ReplicaUnusableReason::Behind => why_behind(replica.pool, pools),
-            other => other,
-        };
+        let mut fault = fault(state, volume, *id, down)?;
+        if matches!(fault, ReplicaUnusableReason::Behind) {
+            fault = why_behind(replica.pool, pools);
+        }
         Some((state.pool_location(replica.pool), fault))
     });
     faulty.collect()
