@@ -121,23 +121,29 @@ mod tests {
             self.note("begin")
         }
 
+        fn wait_for_full_effect(&self, _: &Fault) -> Result<(), FaultInjectionError> {
+            self.note("spread")
+        }
+
         fn end(&self, _: &Fault) -> Result<(), FaultInjectionError> {
             self.note("end")
         }
     }
 
     #[test]
-    fn only_a_started_fault_is_ended() {
+    fn fault_is_ended_only_after_its_full_effect() {
         let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
         let inflicted = |fails_at| {
             let injector = MockInjector { calls: RefCell::default(), fails_at };
             let outcome = apply_fault(&injector, &fault, &ChaosRunCancellationFlag::default());
             (outcome, injector.calls.into_inner())
         };
-        assert_eq!(inflicted(None), (FaultOutcome::Completed, vec!["begin", "end"]));
+        assert_eq!(inflicted(None), (FaultOutcome::Completed, vec!["begin", "spread", "end"]));
         let missed = FaultOutcome::Missed("it does not begin".into());
         assert_eq!(inflicted(Some("begin")), (missed, vec!["begin"]));
+        let halfway = FaultOutcome::Stuck("it does not spread".into());
+        assert_eq!(inflicted(Some("spread")), (halfway, vec!["begin", "spread"]));
         let stuck = FaultOutcome::Stuck("it does not end".into());
-        assert_eq!(inflicted(Some("end")), (stuck, vec!["begin", "end"]));
+        assert_eq!(inflicted(Some("end")), (stuck, vec!["begin", "spread", "end"]));
     }
 }

@@ -50,6 +50,10 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
         })
     }
 
+    fn wait_for_full_effect(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
+        self.lab.wait_for_full_effect(fault)
+    }
+
     fn end(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         match *fault {
             // These end by themselves, and the next one waits until the log knows of that.

@@ -77,9 +77,7 @@ pub trait ChaosFaultInjector {
     ///
     /// # Errors
     /// The cluster is stuck halfway.
-    fn wait_for_full_effect(&self, _fault: &Fault) -> Result<(), FaultInjectionError> {
-        Ok(())
-    }
+    fn wait_for_full_effect(&self, fault: &Fault) -> Result<(), FaultInjectionError>;
 
     /// Ends a fault that has begun, unless it has ended by itself.
     ///
