@@ -21,6 +21,13 @@ fn fixed_seeds_break_no_rule_and_converge() {
     assert!(busy && failovers && total.writes > 50 * SEEDS, "too little happened: {total:?}");
 }
 
+/// The secondary's QEMU fails while it takes over, and the owner gives up on it long after both failures.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn pair_that_loses_both_copies_reboots_without_breaking_a_rule() {
+    run(10_249, &ClusterSimSettings::default()).unwrap();
+}
+
 /// Asserts that one of `rules` detects the defect. Other seeds may fail differently, for example by not converging.
 fn assert_detected(control: ClusterSimNegativeControl, rules: &[&str]) {
     let faults = ClusterSimNegativeControl::FAULT_TIME;

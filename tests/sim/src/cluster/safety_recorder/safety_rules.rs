@@ -87,7 +87,7 @@ impl SafetyRecorderState {
                 self.note(print, format!("entry {applied}: {line}"));
             }
             if old.is_some_and(|old| lost_secondary_needlessly(before, old, state, vm))
-                && self.disruptions.none_since(self.now().saturating_sub(RESTART_CAUSE_WINDOW))
+                && self.disruptions.none_since(self.last_frame(*id).saturating_sub(RESTART_CAUSE_WINDOW))
             {
                 return Err(format!("rule 25: {id} has lost its secondary at entry {applied}, and nothing is broken"));
             }
@@ -98,15 +98,18 @@ impl SafetyRecorderState {
         Ok(())
     }
 
+    /// The time of a guest's last frame. Causes are looked for from then on: that of an outage may be long past.
+    fn last_frame(&self, vm: VmId) -> Duration {
+        self.last.get(&vm).map_or(Duration::ZERO, |(_, at)| *at)
+    }
+
     fn on_phase_change(&mut self, before: &Vm, after: &Vm) -> Result<(), String> {
         let Some(owner) = before.phase.owner() else { return Ok(()) };
         let secondary = before.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
         if secondary.is_some() && after.phase.owner() == secondary && !after.has_synced_secondary() {
             self.on_takeover(owner);
         }
-        // Count from the guest's last frame: the cause of its outage may be long past.
-        let last_seen = self.last.get(&before.id).map_or(Duration::ZERO, |(_, at)| *at);
-        let only = self.disruptions.single(before.id, last_seen.saturating_sub(ISOLATION_WINDOW));
+        let only = self.disruptions.single(before.id, self.last_frame(before.id).saturating_sub(ISOLATION_WINDOW));
         let graceful = only.is_some_and(|(it, nodes)| it == SimDisruptionKind::Restart && nodes.contains(&owner.node));
         // Each change of an owner or of a pair that protects raises the generation by one: nothing else of that kind lay between.
         let consecutive = after.generation.0 == before.generation.0 + 1;
@@ -197,11 +200,6 @@ fn lost_secondary_needlessly(before: &ClusterState, old: &Vm, after: &ClusterSta
         |vm: &Vm| vm.protection == Protection::Lockstep && vm.effective_desired() == DesiredVmState::Running;
     let is_lost = before.level >= SUCCESSORS_SINCE && !new.has_synced_secondary();
     let Some(secondary) = old.owner_and_secondary().1.filter(|_| is_lost) else { return false };
-    // The guest died with its owner's daemon, perhaps a whole takeover timeout ago. Whether it should have survived
-    // that is checked in `on_phase_change`.
-    if old.phase.owner().is_some_and(|owner| !before.is_current(owner)) {
-        return false;
-    }
     let has_to_go = before.unwanted_pair(old).is_some() || before.awaits_unpairing(old.id);
     let is_unfit = after.unsynced_volume_on(&new.spec, secondary.node).is_some();
     is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit
