@@ -27,6 +27,12 @@ impl ClusterInventory {
         undrain.chain(unwanted).chain(self.guests.iter().filter_map(|guest| self.vm_cleanup(guest))).collect()
     }
 
+    /// The commands that delete all snapshots.
+    #[must_use]
+    pub fn snapshot_deletions(&self) -> Vec<Vec<String>> {
+        self.snapshots.iter().map(delete).collect()
+    }
+
     fn vm_cleanup(&self, guest: &LabVmDefinition) -> Option<Vec<String>> {
         let vm = self.vm(guest).filter(|vm| vm.operation.is_none() && vm.phase == "running")?;
         let extra_disk = vm.disks.iter().find(|disk| !disk.volume.starts_with(guest.name));

@@ -76,13 +76,27 @@ impl RunningLabTestbed {
     /// Replaces a node's lost pools with empty ones, or its dead host with a new node in the same rack.
     pub(crate) fn replace_hardware(&mut self, node: &str, inventory: &ClusterInventory) -> Result<()> {
         self.journal.note(&format!("the failed hardware of {node} is replaced"));
-        if let Some(via) = self.nodes.index_of(node) {
-            for pool in POOLS {
-                self.run_checked(via, &to_args(&["pool", "remove", &format!("{node}:{pool}")]))?;
-            }
-            self.disks.wipe(node).context("cannot empty the pools")?;
-            return self.add_pools(via);
+        match self.nodes.index_of(node) {
+            Some(via) => self.replace_pools(node, via)?,
+            None => self.replace_host(node, inventory)?,
         }
+
+        // Snapshots are not rebuilt, so the next loss could take their last replica.
+        for command in inventory.snapshot_deletions() {
+            self.run_checked(0, &command)?;
+        }
+        Ok(())
+    }
+
+    fn replace_pools(&self, node: &str, via: usize) -> Result<()> {
+        for pool in POOLS {
+            self.run_checked(via, &to_args(&["pool", "remove", &format!("{node}:{pool}")]))?;
+        }
+        self.disks.wipe(node).context("cannot empty the pools")?;
+        self.add_pools(via)
+    }
+
+    fn replace_host(&mut self, node: &str, inventory: &ClusterInventory) -> Result<()> {
         let rack = inventory.nodes().iter().find(|it| it.name == node).and_then(|it| it.rack.as_deref());
         self.remove_dead_node(node)?;
         // A daemon sees only the mounts that exist when it starts.
