@@ -134,6 +134,35 @@ fn read_only_pool_gets_no_replicas_until_it_is_writable() {
     cluster.wait_json("volume show data", |volume| synced_pools(volume) == ["n1:fast", "n2:fast"]);
 }
 
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn failed_pool_is_removed_with_the_snapshots_that_have_another_replica() {
+    let sound = Disk::mounted("xfs");
+    let dying = Disk::mounted("xfs");
+    let cluster = TestCluster::new(2);
+    sound.add_as(&cluster, "n1:fast");
+    dying.add_as(&cluster, "n2:fast");
+    let content = import(&cluster, "n1:fast --pool n2:fast");
+    cluster.wait_healthy();
+    cluster.run("snapshot create --volume data mirrored").success();
+    cluster.run("snapshot create --volume data single").success();
+    cluster.run("volume replica remove data@single n1:fast").success();
+    cluster.run("pool remove n2:fast").failed(4, &["holds replicas of"]);
+
+    dying.run("xfs_io -x -c shutdown mount");
+    wait_pool(&cluster, "n2:fast", "failed");
+    cluster.run("pool remove n2:fast").failed(4, &["the last replica of snapshot data@single"]);
+    cluster.run("snapshot delete --volume data single --yes").success();
+    cluster.run("pool remove n2:fast").failed(4, &["holds replicas of data;"]);
+    assert_eq!(cluster.json("volume show data@mirrored")["replicas"].as_array().unwrap().len(), 2);
+
+    cluster.run("volume replica remove data n2:fast").success();
+    cluster.run("pool remove n2:fast").success();
+    cluster.wait_healthy();
+    cluster.run("snapshot rollback --volume data mirrored --yes").success();
+    assert!(export(&cluster) == content);
+}
+
 fn assert_recovers_when_mounted_again(file_system: &str, failure: &str) {
     let disk = Disk::mounted(file_system);
     let cluster = TestCluster::new(1);

@@ -11,6 +11,7 @@ mod low_space_warnings;
 mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
+mod pool_removal;
 pub(crate) mod pools;
 mod problems;
 mod scrub_results;
@@ -91,12 +92,7 @@ impl Storage for DaemonApiService {
     }
 
     async fn remove_pool(&self, place: &str) -> Result<PoolView, ApiError> {
-        let pool = find_pool(&*self.state().await, place)?.id;
-        let view = self.pool_view(pool).await;
-        self.propose(Command::RemovePool { pool }).await?;
-        view.ok_or_else(|| {
-            ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool called {place} any more")).pool(place)
-        })
+        self.remove_unused_pool(place).await
     }
 
     async fn volume(&self, name: &str) -> Result<VolumeView, ApiError> {

@@ -1,0 +1,71 @@
+//! Removes a pool. Self-healing empties a failed pool of everything but snapshots, which it does not rebuild, so their
+//! replicas go with the pool.
+
+use pollux_api::{ApiError, ErrorCode, PoolState, PoolView};
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{PoolId, ReplicaId},
+    volume::Volume,
+};
+
+use super::find_pool;
+use crate::{
+    api_helpers::{DaemonApiService, DownNodes, dry_run_commands},
+    name_list_format::format_names,
+};
+
+impl DaemonApiService {
+    pub(super) async fn remove_unused_pool(&self, place: &str) -> Result<PoolView, ApiError> {
+        let state = self.state().await;
+        let pool = find_pool(&state, place)?.id;
+        let view = self.pool_view(pool).await.ok_or_else(|| {
+            ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool called {place} any more")).pool(place)
+        })?;
+
+        let mut commands = Vec::new();
+        if view.state == PoolState::Failed {
+            commands = snapshot_replica_removals(&state, pool, &self.down().await)?;
+        }
+        commands.push(Command::RemovePool { pool });
+
+        // A pool that has to stay keeps all its replicas: it may recover.
+        dry_run_commands(&self.0, &state, &commands)?;
+        for command in commands {
+            self.propose(command).await?;
+        }
+        Ok(view)
+    }
+}
+
+/// The commands that take all snapshots out of a pool.
+///
+/// # Errors
+/// A snapshot has no other replica that is known to work.
+fn snapshot_replica_removals(state: &ClusterState, pool: PoolId, down: &DownNodes) -> Result<Vec<Command>, ApiError> {
+    let mut removals = Vec::new();
+    let mut irreplaceable = Vec::new();
+    for volume in state.volumes_in(pool).filter(|volume| volume.snapshot.is_some()) {
+        let Some((&replica, _)) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool) else { continue };
+        if has_other_sound_replica(state, volume, replica, down) {
+            removals.push(VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.version }.into());
+        } else {
+            irreplaceable.push(volume.name.as_str());
+        }
+    }
+    if irreplaceable.is_empty() {
+        return Ok(removals);
+    }
+
+    let place = state.pool_location(pool);
+    let snapshots = format_names("snapshot", irreplaceable);
+    let message = format!("pool {place} cannot be removed: it holds the last replica of {snapshots}");
+    let todo = "repair the pool, bring back the host of another replica, or delete them: `pollux snapshot delete`";
+    Err(ApiError::new(ErrorCode::PoolInUse, message).pool(&place).todo(todo))
+}
+
+fn has_other_sound_replica(state: &ClusterState, volume: &Volume, lost: ReplicaId, down: &DownNodes) -> bool {
+    volume.replicas.iter().any(|(id, replica)| {
+        let is_up = state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node));
+        *id != lost && volume.set.contains(id) && replica.is_healthy() && is_up
+    })
+}
