@@ -275,11 +275,8 @@ impl Cluster for DaemonApiService {
     async fn create_vm(&self, request: CreateVm) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let new = Box::pin(self.validate_new_vm(&state, request)).await?;
-        let mut waits_for = self.missing_prerequisites(&new).await?;
+        let waits_for = self.missing_prerequisites(&new).await?;
         let created = Box::pin(self.commit_new_vm(new)).await?;
-        if let Some(blockers) = &mut waits_for {
-            blockers.extend(crate::nodes::cluster_shutdown::blocker(&self.applied(), &created.name));
-        }
         Ok(VmView { waits_for, ..created })
     }
 

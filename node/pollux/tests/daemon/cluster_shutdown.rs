@@ -136,6 +136,8 @@ fn vms_start_by_priority_when_all_hosts_are_back_after_cluster_shutdown() {
     cluster.set_fakes(|fakes| fakes.boot_order.clear());
     assert_eq!(cluster.json("cluster status")["problems"][0]["code"], "shut_down");
     cluster.run("vm start spare").failed(4, &["pollux cluster start"]);
+    let planned = cluster.json("vm create late --kernel /boot/vmlinuz --dry-run").to_string();
+    assert!(planned.contains("pollux cluster start"), "{planned}");
     let created = cluster.run("vm create late --kernel /boot/vmlinuz").success();
     assert!(created.err.contains("pollux cluster start"), "{}", created.err);
     cluster.run("vm stop late").success();

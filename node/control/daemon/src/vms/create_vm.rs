@@ -14,6 +14,7 @@ use pollux_state::{
 use crate::{
     api_helpers::{DaemonApiService, DownNodes, check_host_paths, down_nodes, refusal_error},
     name_lookup::{find_schedulable_host, find_vm},
+    nodes::cluster_shutdown,
     peers::{rpc::ask, rpc_client},
     storage::{
         find_volume,
@@ -48,6 +49,14 @@ impl ValidatedNewVm {
     fn spec_if_starting(&self) -> Option<VmSpec> {
         (self.desired == DesiredVmState::Running)
             .then(|| with_nvram(&self.spec, self.nvram.iter().map(|volume| volume.kind)))
+    }
+
+    /// The shutdown that would keep the VM off, although it should start now.
+    pub(crate) fn shutdown_blocker(&self) -> Option<Blocker> {
+        if self.desired != DesiredVmState::Running {
+            return None;
+        }
+        cluster_shutdown::blocker(&self.result, &self.spec.name)
     }
 }
 
@@ -99,11 +108,13 @@ impl DaemonApiService {
         Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection, result })
     }
 
-    /// Prerequisites that the VM's node lacks now but may gain; the VM waits for them. `None`: it should not start, and
-    /// may be meant for a future host. Rejects a VM that could never start there.
+    /// What the VM will wait for: prerequisites that its node lacks now, and the end of a shutdown. `None`: it should not
+    /// start, and may be meant for a future host. Rejects a VM that could never start there.
     pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Blocker>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };
-        migration_preflight::missing_prerequisites(&self.0, &spec, new.home).await.map(Some)
+        let mut blockers = migration_preflight::missing_prerequisites(&self.0, &spec, new.home).await?;
+        blockers.extend(new.shutdown_blocker());
+        Ok(Some(blockers))
     }
 
     /// Rejects a VM that could not start on its node now, before the slow image copy. A VM created stopped may be meant

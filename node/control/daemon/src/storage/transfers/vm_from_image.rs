@@ -177,7 +177,9 @@ impl DaemonApiService {
         }
         let mut new = Box::pin(self.validate_new_vm(&state, vm)).await?;
         new.spec.uuid = firmware.uuid;
-        Box::pin(self.commit_new_vm(new)).await
+        let waits_for = new.shutdown_blocker().map(|blocker| vec![blocker]);
+        let created = Box::pin(self.commit_new_vm(new)).await?;
+        Ok(VmView { waits_for, ..created })
     }
 }
 
