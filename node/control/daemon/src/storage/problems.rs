@@ -153,24 +153,21 @@ impl ReplicaUnusableReason {
     }
 
     fn advice(&self, volume: &str, place: &str, others: bool) -> String {
+        let or_replace = format!(
+            "or replace it: `pollux volume replica add {volume} NODE:POOL`, then `pollux volume replica remove {volume} \
+             {place}`"
+        );
         match self {
-            Self::Failed(_) if others => format!(
-                "fix the cause, and the replica is used again automatically; or replace it: `pollux volume replica \
-                 add {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
-            ),
+            Self::Failed(_) if others => {
+                format!("fix the cause, and the replica is used again automatically; {or_replace}")
+            }
             Self::Failed(_) => "fix the cause; the replica is then used again automatically".to_owned(),
             Self::Down(node) => format!("bring {node} back; its replica then resyncs automatically"),
             Self::Behind => {
                 format!("none, it resyncs automatically; see the progress with `pollux volume show {volume}`")
             }
-            Self::PoolFailed => format!(
-                "repair {place}, and the replica resyncs automatically; or replace it: `pollux volume replica add \
-                 {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
-            ),
-            Self::Full => format!(
-                "free space in {place}, and the replica resyncs automatically; or replace it: `pollux volume replica \
-                 add {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
-            ),
+            Self::PoolFailed => format!("repair {place}, and the replica resyncs automatically; {or_replace}"),
+            Self::Full => format!("free space in {place}, and the replica resyncs automatically; {or_replace}"),
         }
     }
 }
