@@ -33,7 +33,7 @@ pub(crate) enum PoolSubcommand {
     Add(AddPoolArgs),
     /// List all pools with their size, free and used space, and faults.
     List,
-    /// Remove a pool that has no replicas. Its directory stays; a device is unmounted.
+    /// Remove a pool that has no replicas, or a failed one that holds only snapshots with another replica. Its directory stays; a device is unmounted.
     Remove {
         /// The pool, as NODE:POOL.
         #[arg(value_name = "NODE:POOL")]
