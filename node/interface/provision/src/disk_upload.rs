@@ -41,6 +41,9 @@ pub fn source_error(error: SourceError) -> ApiError {
             return ApiError::new(ErrorCode::InvalidPath, error_chain(&error));
         }
         SourceError::Running(_) => return ApiError::new(ErrorCode::FailedPrecondition, error_chain(&error)),
+        SourceError::Image(ImageConvertError::NoSpaceToUnpack { .. }) => {
+            return ApiError::new(ErrorCode::InsufficientSpace, error_chain(&error));
+        }
         SourceError::Image(_) => return ApiError::internal(error_chain(&error)),
         SourceError::Description { .. } | SourceError::SeveralDescriptors(_) | SourceError::DiskUnavailable { .. } => {
             None

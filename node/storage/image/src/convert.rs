@@ -89,6 +89,17 @@ pub enum ImageConvertError {
         /// The limit.
         max: u64,
     },
+    /// A compressed image does not fit into the temporary directory.
+    #[error(
+        "{} does not fit into {} when it is unpacked; set TMPDIR to a directory with more free space",
+        .path.display(), .directory.display()
+    )]
+    NoSpaceToUnpack {
+        /// The image.
+        path: std::path::PathBuf,
+        /// The directory.
+        directory: std::path::PathBuf,
+    },
     /// The copy differs from the original.
     #[error("the copy does not match the source: do not use it, and check the hosts' memory and storage")]
     Mismatch,

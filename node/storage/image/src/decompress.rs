@@ -24,6 +24,10 @@ const PROGRAMS: [(&[u8], &str, &str); 4] = [
     (b"BZh", "bzip2", "bzip2"),
 ];
 const CHUNK_BYTES: usize = 256 << 10;
+/// Unpacking leaves this fraction of the file system free, which may also hold a node's log or a pool.
+const RESERVE_DIVISOR: u64 = 20;
+/// The most that it leaves free, in bytes.
+const RESERVE_BYTES_MAX: u64 = 8 << 30;
 
 fn program_for(file: &FileSlice) -> io::Result<Option<(&'static str, &'static str)>> {
     let head = file.head(8)?;
@@ -42,7 +46,7 @@ pub fn is_compressed(path: &Path, file: &FileSlice) -> Result<bool, ImportSource
 /// otherwise the file itself. The program runs in the sandbox of `tool`. Blocks.
 ///
 /// # Errors
-/// The file is damaged or too large, the program is missing, or the directory is full.
+/// The file is damaged or too large, the program is missing, or the directory would be nearly full.
 pub fn decompress(
     tool: &QemuImg,
     path: &Path,
@@ -58,7 +62,7 @@ pub fn decompress(
     };
     let failed = ImageConvertError::io::<io::Error>("unpacking it in $TMPDIR, or /var/tmp,");
     let directory = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-    let unpacked = tempfile::tempfile_in(directory).map_err(&failed)?;
+    let unpacked = tempfile::tempfile_in(&directory).map_err(&failed)?;
     let mut command = QemuImg { program, ..tool.clone() }.command(tool.limits).into_std();
     command.arg("-dc").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(&failed)?;
@@ -70,7 +74,13 @@ pub fn decompress(
         (feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
     });
     let exit = child.wait_with_output().map_err(&failed)?;
-    let bytes = fed.map_err(unreadable).map(|()| written)?.map_err(&failed)?;
+    fed.map_err(unreadable)?;
+    let bytes = match written {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            return Err(ImageConvertError::NoSpaceToUnpack { path: path.to_owned(), directory });
+        }
+        written => written.map_err(&failed)?,
+    };
     if bytes > bytes_max {
         return Err(ImageConvertError::TooMuchData { max: bytes_max });
     }
@@ -95,9 +105,18 @@ fn write_sparse(mut content: impl Read, file: &File) -> io::Result<u64> {
     let (mut buffer, zeros, mut at) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES], 0);
     while let bytes @ 1.. = content.read(&mut buffer)? {
         if buffer[..bytes] != zeros[..bytes] {
+            check_reserve(file)?;
             file.write_all_at(&buffer[..bytes], at)?;
         }
         at += bytes as u64;
     }
     file.set_len(at).map(|()| at)
+}
+
+/// Fails if the file system of `file` is down to its reserve. Others may be filling it, too.
+fn check_reserve(file: &File) -> io::Result<()> {
+    let space = rustix::fs::fstatvfs(file)?;
+    let size = space.f_blocks.saturating_mul(space.f_frsize);
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    if free < (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }

@@ -102,7 +102,9 @@ fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
 pub(crate) fn convert_error(error: ImageConvertError) -> ApiError {
     let code = match &error {
         ImageConvertError::Source(ImportSourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
-        ImageConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,
+        ImageConvertError::TooMuchData { .. } | ImageConvertError::NoSpaceToUnpack { .. } => {
+            ErrorCode::InsufficientSpace
+        }
         ImageConvertError::Source(
             ImportSourceError::Open { .. } | ImportSourceError::Link { .. } | ImportSourceError::Special { .. },
         ) => ErrorCode::InvalidPath,
