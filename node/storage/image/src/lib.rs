@@ -30,6 +30,7 @@ mod disk_stream;
 mod empty_qcow2;
 mod file_export_to_qemu_img;
 mod file_slice;
+mod foreign_text;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod header;
@@ -50,6 +51,7 @@ pub use convert::{
 pub use decompress::{decompress, is_compressed};
 pub use disk_stream::{DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received};
 pub use file_slice::{FileSlice, ImageFile};
+pub use foreign_text::{decode_declared, is_same_file_name};
 pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
 pub use import_source::{ImportSourceError, SourceImage};
 pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};

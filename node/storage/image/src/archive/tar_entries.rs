@@ -7,6 +7,7 @@ use tar::{Archive, EntryType};
 
 use crate::{
     file_slice::{FileSlice, ImageReadError},
+    foreign_text::is_same_file_name,
     header::ImageRefusal,
 };
 
@@ -98,7 +99,7 @@ impl ArchiveEntries {
         let by = |same: fn(&str, &str) -> bool| {
             paths.iter().find_map(|path| self.iter().find(|entry| same(&entry.name, path)))
         };
-        by(str::eq).or_else(|| by(str::eq_ignore_ascii_case))
+        by(str::eq).or_else(|| by(is_same_file_name))
     }
 }
 
@@ -118,7 +119,7 @@ pub(super) fn normalise(path: &str) -> String {
 }
 
 /// Decodes UTF-8, UTF-16 with a byte order mark, or else Windows-1252.
-pub(crate) fn decode(bytes: &[u8]) -> String {
+fn decode(bytes: &[u8]) -> String {
     let encoding = if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 };
     encoding.decode(bytes).0.into_owned()
 }

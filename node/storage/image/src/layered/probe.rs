@@ -6,9 +6,9 @@ use super::{
     watched_file::{ReadFailure, watch},
 };
 use crate::{
-    archive::tar_entries::decode,
     detect,
     file_slice::{FileSlice, ImageReadError},
+    foreign_text::decode_declared,
     header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, SECTOR, be32, le64},
     import_source::ImportSourceError,
 };
@@ -100,7 +100,7 @@ pub(super) fn open(
     if head.len() == HEAD_BYTES {
         return Err(refuse(malformed("its descriptor is too long")));
     }
-    let descriptor = vmdk_descriptor::parse(&decode(&head)).map_err(refuse)?;
+    let descriptor = vmdk_descriptor::parse(&decode_declared(&head)).map_err(refuse)?;
     if descriptor.extents.len() >= files_max {
         return Err(too_many());
     }
@@ -166,7 +166,7 @@ fn single_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) ->
             if text.first() == Some(&0) {
                 return Err(ImageRefusal::SplitVmdk.into());
             }
-            (size, Some(vmdk_descriptor::parse(&decode(text))?))
+            (size, Some(vmdk_descriptor::parse(&decode_declared(text))?))
         }
     };
     let is_iso = format == DiskImageFormat::Raw && matches!(head.get(32_769..32_774), Some(b"CD001" | b"BEA01"));
