@@ -1,6 +1,6 @@
 //! `pollux vm import`, with real disk images, `qemu-img` and `sshd`.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use serde_json::json;
 
@@ -100,6 +100,93 @@ fn a_failed_import_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_file_is_not_taken_for_another_of_its_name() {
+    let cluster = TestCluster::with_pool();
+    let plan = |source: &str| cluster.import(source, "--dry-run");
+    let vmx = |names: &[&str]| {
+        let disks = names
+            .iter()
+            .enumerate()
+            .map(|(unit, name)| format!("scsi0:{unit}.present = \"TRUE\"\nscsi0:{unit}.fileName = \"{name}\"\n"));
+        fs::write(cluster.dir().join("vm/a.vmx"), format!("memsize = \"256\"\n{}", disks.collect::<String>())).unwrap();
+        plan("vm/a.vmx")
+    };
+    shell(
+        cluster.dir(),
+        "mkdir templates vm
+        for file in templates/base.qcow2 vm/base.qcow2; do qemu-img create -q -f qcow2 $file 1M; done
+        qemu-img create -q -f qcow2 -F qcow2 -b $PWD/templates/base.qcow2 vm/overlay.qcow2
+        for file in templates/b.vmdk vm/b.vmdk vm/Büro.vmdk; do qemu-img create -q -f vmdk $file 1M; done
+        qemu-img create -q -f vmdk -F vmdk -b b.vmdk vm/snapshot.vmdk
+        qemu-img create -q -f vmdk -F vmdk -b $PWD/templates/b.vmdk vm/clone.vmdk",
+    );
+
+    plan("vm/overlay.qcow2").failed(2, &["templates/base.qcow2", "outside", "qemu-img rebase"]);
+    shell(cluster.dir(), "rm templates/base.qcow2");
+    plan("vm/overlay.qcow2").failed(2, &["templates/base.qcow2", "does not exist"]);
+
+    // The content ID of a VMDK tells the copy of its parent from another file.
+    plan("vm/clone.vmdk").failed(2, &["parent"]);
+    shell(cluster.dir(), "mkdir copy; cp vm/clone.vmdk templates/b.vmdk copy");
+    plan("copy/clone.vmdk").success();
+
+    let moved = vmx(&["/vmfs/volumes/other/b.vmdk"]).success().err;
+    assert!(moved.contains("/vmfs/volumes/other/b.vmdk does not exist, so"), "{moved}");
+    vmx(&["../templates/b.vmdk"]).failed(2, &["outside", "--disk 1=FILE"]);
+    vmx(&["/vmfs/volumes/other/b.vmdk", "b.vmdk"]).failed(2, &["disk 1", "may be b.vmdk"]);
+    vmx(&["/vmfs/volumes/other/b.vmdk", "snapshot.vmdk"]).failed(2, &["disk 1", "belongs to disk 2"]);
+
+    vmx(&["BU\u{308}RO.VMDK"]).success();
+    shell(cluster.dir(), "cp vm/Büro.vmdk vm/büro.vmdk");
+    vmx(&["BU\u{308}RO.VMDK"]).failed(2, &["Büro.vmdk or büro.vmdk"]);
+    vmx(&["büro.vmdk"]).success();
+}
+
+#[test]
+fn a_backing_file_is_found_beside_the_link_to_its_overlay() {
+    let cluster = TestCluster::with_pool();
+    let domain = |file: &str, backing: &str| {
+        let disk = format!("<driver type='qcow2'/><source file='{file}'/><target dev='vda'/>{backing}");
+        let domain = format!("<domain><name>a</name><devices><disk>{disk}</disk></devices></domain>");
+        fs::write(cluster.dir().join("vm/a.xml"), domain).unwrap();
+    };
+    fs::write(cluster.dir().join("raw"), disk_content(1)).unwrap();
+    // As LVM has the snapshots of Proxmox VE 9.
+    shell(
+        cluster.dir(),
+        "mkdir -p vm/vg; cd vm/vg
+        qemu-img convert -f raw -O qcow2 ../../raw ../dm-1; ln -s ../dm-1 snapshot.qcow2
+        qemu-img create -q -f qcow2 -F qcow2 -b snapshot.qcow2 disk.qcow2; mv disk.qcow2 ../dm-2; ln -s ../dm-2 disk.qcow2",
+    );
+
+    domain("vg/snapshot.qcow2", "<backingStore><source file='base.qcow2'/></backingStore>");
+    cluster.import("vm/a.xml", "").failed(2, &["a backing file that the image does not name"]);
+
+    domain("vg/disk.qcow2", "");
+    cluster.import("vm/a.xml", "").success();
+    assert!(cluster.volume_content("a") == disk_content(1));
+}
+
+#[test]
+fn unpacking_stops_before_the_temporary_directory_is_full() {
+    let cluster = TestCluster::with_pool();
+    shell(cluster.dir(), "mkdir small; head --bytes 16M <(yes) | gzip -1 > disk.raw.gz");
+    let import = |size: &str| {
+        let pollux = command(&cluster.socket("n1"), &["vm", "import", "disk.raw.gz", "--format", "raw"]);
+        let script = format!("mount -t tmpfs -o size={size} tmpfs small && TMPDIR=small exec \"$@\"");
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &script, "sh"]).arg(pollux.get_program()).args(pollux.get_args());
+        command.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(cluster.dir());
+        CliOutput::capture(command)
+    };
+
+    // It would just fit.
+    import("16M").failed(4, &["disk.raw.gz does not fit into small", "TMPDIR"]);
+    cluster.assert_empty();
+    import("20M").success();
+}
+
+#[test]
 #[ignore = "slow: deploy/test --all"]
 fn disks_in_the_formats_of_qemu_img_are_read() {
     let cluster = TestCluster::with_pool();
@@ -141,6 +228,7 @@ fn a_vmx_with_flat_disks_is_imported_over_ssh() {
     // The server talks through a pipe, and its user exists only in its mount namespace.
     let setup = format!(
         r#"cp -r {sshd} usr; mv web 'My VM'; sed -i 's/ FLAT / VMFS /; s/monolithicFlat/vmfs/' 'My VM'/web-disk?.vmdk
+        mv 'My VM'/web-disk2.vmdk 'My VM'/WEB-DISK2.VMDK
         for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
         printf '%s\n' 'HostKey {dir}/host' 'AuthorizedKeysFile {dir}/user.pub' 'StrictModes no' 'Subsystem sftp internal-sftp' > sshd_config
         libraries={dir}/usr/lib/x86_64-linux-gnu

@@ -54,6 +54,12 @@ pub trait ReferencedFiles: Send + Sync {
     /// # Errors
     /// The file is missing, or must not be read.
     fn open(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError>;
+
+    /// The same, but it may open a file of that name from another directory. The caller checks that it is the right one.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    fn open_or_copy(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError>;
 }
 
 /// A disk with all of its files open.
@@ -94,7 +100,12 @@ impl LayeredImage {
             image.layers.push(layer);
             let Some(parent) = parent else { break };
             (is_raw, parent_id) = (parent.is_raw, parent.content_id);
-            next = blocking(move || files.open(&from, &parent.name)).await?;
+            // Only a content ID tells a copy of the parent from another file of its name.
+            let open = move || match parent.content_id {
+                Some(_) => files.open_or_copy(&from, &parent.name),
+                None => files.open(&from, &parent.name),
+            };
+            next = blocking(open).await?;
         }
         image.size = image.layers[0].size.and_then(|size| size.checked_next_multiple_of(SECTOR)).unwrap_or_default();
         if image.size == 0 { Err(image.refuse(ImageRefusal::Empty)) } else { Ok(image) }
@@ -104,6 +115,11 @@ impl LayeredImage {
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// The path of each layer, the newest first.
+    pub fn layer_paths(&self) -> impl Iterator<Item = &Path> {
+        self.layers.iter().map(|layer| layer.file.path.as_path())
     }
 
     /// True for an ISO, even if it could boot from a disk, too.

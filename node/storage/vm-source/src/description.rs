@@ -1,16 +1,22 @@
 //! Parses the description of a VM, as other hypervisors write it. Pure.
 //!
-//! The format is recognised by the content. Names have no letter case, and unknown settings are ignored.
+//! The format is recognised by the content. Names have no letter case. Whatever is neither carried over nor known to be
+//! harmless is [reported](setting_rules).
 
 mod libvirt;
 mod ovf;
 mod proxmox;
+mod setting_rules;
 pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
 mod text;
 mod vmx;
 mod xml;
+
+use std::collections::BTreeSet;
+
+pub(crate) use self::setting_rules::HIBERNATED_MEMORY;
 
 /// Maximum size of a description. OVF descriptors with licences in many languages reach a megabyte.
 pub const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
@@ -46,9 +52,13 @@ pub struct SourceVm {
     pub notes: String,
     /// The devices and settings that Pollux does not have.
     pub unsupported: Vec<String>,
+    /// The keys of the settings that Pollux does not know.
+    pub unknown_settings: BTreeSet<String>,
     /// A file that exists while it runs, relative to the description. `{file}` is the description's name, and `{stem}`
     /// the same without the extension. Empty: none.
     pub(crate) running_marker: String,
+    /// A file on its host that exists while it is hibernated. Empty: none.
+    pub(crate) hibernation_marker: String,
 }
 
 /// A disk of a source VM.
@@ -66,6 +76,18 @@ pub struct SourceDisk {
     pub bus: DiskBus,
     /// Its serial number.
     pub serial: Option<String>,
+    /// The number of backing files that the description lists. The image may name more.
+    pub(crate) backing_files: usize,
+}
+
+/// A property of a disk that its volume does not have.
+#[derive(Debug, Clone, Copy)]
+enum DiskTrait {
+    Shared,
+    ReadOnly,
+    Nonpersistent,
+    LargeSectors,
+    Unplugged,
 }
 
 /// The controller of a disk.
@@ -162,6 +184,16 @@ impl DescriptionError {
     }
 }
 
+impl SourceDisk {
+    /// The name of its file or volume.
+    pub(crate) fn file_name(&self) -> Option<String> {
+        match &self.content {
+            DiskContent::File(name) | DiskContent::Volume(StorageVolume { name, .. }) => Some(name.clone()),
+            DiskContent::Blank | DiskContent::Unavailable(_) => None,
+        }
+    }
+}
+
 impl SourceVm {
     pub(crate) fn of_disk(path: &std::path::Path) -> Self {
         let content = DiskContent::File(path.to_string_lossy().into_owned());
@@ -169,10 +201,31 @@ impl SourceVm {
     }
 
     /// Records something that is not carried over, once.
-    fn skip(&mut self, what: impl Into<String>) {
+    pub(crate) fn skip(&mut self, what: impl Into<String>) {
         let what = what.into();
         if !self.unsupported.contains(&what) && self.unsupported.len() < DEVICES_MAX {
             self.unsupported.push(what);
+        }
+    }
+
+    fn skip_disk_trait(&mut self, slot: &str, disk_trait: DiskTrait) {
+        self.skip(match disk_trait {
+            DiskTrait::Shared => format!("the sharing of {slot} with other VMs"),
+            DiskTrait::ReadOnly => format!("that {slot} is read-only; the guest can write to it"),
+            DiskTrait::Nonpersistent => format!("that {slot} is nonpersistent; it keeps what the guest writes"),
+            DiskTrait::LargeSectors => format!(
+                "the sector size of {slot}; the guest will not find its partitions on a disk with 512-byte sectors"
+            ),
+            DiskTrait::Unplugged => format!("that {slot} is unplugged; to leave it out, use --disk NUMBER=skip"),
+        });
+    }
+
+    /// Pollux gives Windows a clock in local time, and other guests one in UTC.
+    fn note_clock(&mut self, is_local_time: bool) {
+        match (is_local_time, self.windows) {
+            (true, false) => self.skip("its clock in local time; if the guest is Windows, add --windows"),
+            (false, true) => self.skip("its clock in UTC; Windows gets one in local time"),
+            _ => {}
         }
     }
 

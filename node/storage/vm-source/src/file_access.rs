@@ -1,14 +1,15 @@
 //! Decides which files a description or an image may refer to, and notices if one of them changes. All methods block.
 
 use std::{
+    collections::BTreeMap,
     io,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
     sync::Arc,
 };
 
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use pollux_image::{ImportSourceError, NamedFile, ReferencedFiles};
+use pollux_image::{ImportSourceError, NamedFile, ReferencedFiles, is_same_file_name};
 
 use crate::file_system::{FileKind, FileStatus, FileSystem};
 
@@ -16,37 +17,140 @@ use crate::file_system::{FileKind, FileStatus, FileSystem};
 /// be. Only the host's administrators can write these descriptions.
 const HYPERVISOR_DIRECTORIES: [(&str, &str); 3] =
     [("/etc/libvirt", "/"), ("/etc/pve", "/"), ("/vmfs/volumes", "/vmfs/volumes")];
+/// The advice for a file that an image names elsewhere.
+const IMAGE_ADVICE: &str = "merge the files with `qemu-img convert`, or put them in one directory and correct the name \
+                            with `qemu-img rebase -u`";
 
 /// Access to the files below one directory.
 pub(crate) struct FileAccess {
     pub(crate) files: Arc<dyn FileSystem>,
     root: PathBuf,
+    is_trusted: bool,
     /// The regular files that were opened, as they were then.
     opened: Mutex<Vec<(PathBuf, FileStatus)>>,
+    /// For each open file, the directory of the path by which it was found. That differs from its own behind a link.
+    found_in: Mutex<BTreeMap<PathBuf, PathBuf>>,
+}
+
+/// The file that a name stands for.
+pub(crate) struct Located {
+    /// Without symbolic links.
+    pub(crate) path: PathBuf,
+    directory: PathBuf,
+    /// False if the name differs in letter case or Unicode form, or is that of another directory.
+    pub(crate) is_exact: bool,
+}
+
+/// A name stands for no file that may be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LocateError {
+    #[error("it does not exist")]
+    Missing,
+    #[error("it is outside of {}", .0.display())]
+    Outside(PathBuf),
+    #[error("it could be {0} or {1}, which differ only in letter case or Unicode form")]
+    Ambiguous(String, String),
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+impl From<io::Error> for LocateError {
+    fn from(error: io::Error) -> Self {
+        let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
+        if is_missing { Self::Missing } else { Self::Io(error) }
+    }
+}
+
+/// The last part of a name that a description or an image has.
+pub(crate) fn base_name(name: &str) -> &str {
+    name.rsplit(['/', '\\']).next().unwrap_or(name)
 }
 
 impl FileAccess {
-    /// Access to the files that belong to the one at `path`, which is resolved.
-    pub(crate) fn beside(files: Arc<dyn FileSystem>, path: &Path) -> Self {
-        let own = HYPERVISOR_DIRECTORIES.into_iter().find(|(directory, _)| path.starts_with(directory));
-        let root = own.map_or_else(|| path.parent().unwrap_or(path), |(_, disks)| Path::new(disks));
-        Self { files, root: root.to_owned(), opened: Mutex::default() }
-    }
-
-    /// Opens a file that the user named.
+    /// Opens a file that the user named, and gives access to the files that belong to it.
     pub(crate) fn open_named(files: Arc<dyn FileSystem>, path: &Path) -> Result<(Self, NamedFile), ImportSourceError> {
         let real = files.resolve(path).map_err(|source| ImportSourceError::Open { path: path.to_owned(), source })?;
-        let access = Self::beside(files, &real);
-        let file = access.open_resolved(real, true)?;
+        let own = HYPERVISOR_DIRECTORIES.into_iter().find(|(directory, _)| real.starts_with(directory));
+        let root = own.map_or_else(|| directory_of(&real), |(_, disks)| Path::new(disks)).to_owned();
+        let is_trusted = own.is_some_and(|(_, disks)| disks == "/");
+        let access = Self { files, root, is_trusted, opened: Mutex::default(), found_in: Mutex::default() };
+        let located = Located { path: real, directory: directory_of(path).to_owned(), is_exact: true };
+        let file = access.open_checked(located, true)?;
         Ok((access, file))
     }
 
     /// True if the description is the hypervisor's own.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.root == Path::new("/")
+        self.is_trusted
     }
 
-    fn open_resolved(&self, path: PathBuf, may_be_device: bool) -> Result<NamedFile, ImportSourceError> {
+    /// Finds the file that the one at `from` calls `name`.
+    pub(crate) fn locate(&self, from: &Path, name: &str) -> Result<Located, LocateError> {
+        let name = name.replace('\\', "/");
+        // An OVF should have URLs, but not every exporter escapes them.
+        let decoded = percent_decode_str(&name).decode_utf8_lossy();
+        // Like QEMU, look beside the link to a file first: the volumes of LVM are links.
+        let found_in = self.found_in.lock().get(from).cloned();
+        let mut directories: Vec<_> = found_in.as_deref().into_iter().chain([directory_of(from)]).collect();
+        directories.dedup();
+
+        for is_exact in [true, false] {
+            for directory in &directories {
+                for name in [name.as_str(), &decoded] {
+                    let path = if is_exact { Ok(directory.join(name)) } else { self.respell(directory, name) };
+                    match path.and_then(|path| self.resolve(&path, is_exact)) {
+                        // A snapshot and its parent in another directory may have the same name.
+                        Ok(located) if located.path == from => {}
+                        Err(LocateError::Missing) => {}
+                        result => return result,
+                    }
+                }
+            }
+        }
+        Err(LocateError::Missing)
+    }
+
+    /// Finds a file of the same name beside `from`: a VM that was copied still has the paths of its old host. This is a
+    /// guess, which the caller has to check.
+    pub(crate) fn locate_copy(&self, from: &Path, name: &str) -> Result<Located, LocateError> {
+        if self.is_trusted() {
+            return Err(LocateError::Missing);
+        }
+        Ok(Located { is_exact: false, ..self.locate(from, base_name(name))? })
+    }
+
+    fn resolve(&self, path: &Path, is_exact: bool) -> Result<Located, LocateError> {
+        let real = self.files.resolve(path)?;
+        if !real.starts_with(&self.root) {
+            return Err(LocateError::Outside(self.root.clone()));
+        }
+        Ok(Located { path: real, directory: directory_of(path).to_owned(), is_exact })
+    }
+
+    /// The path below `directory` that Windows or macOS would open for `name`.
+    fn respell(&self, directory: &Path, name: &str) -> Result<PathBuf, LocateError> {
+        let mut path = directory.to_owned();
+        for part in Path::new(name).components().filter(|part| *part != Component::CurDir) {
+            let Component::Normal(part) = part else { return Err(LocateError::Missing) };
+            // A directory that cannot be listed has no file for us, as the exact name has shown.
+            let mut names = self.files.list(&path).unwrap_or_default();
+            names.retain(|name| is_same_file_name(name, &part.to_string_lossy()));
+            names.sort();
+            match &names[..] {
+                [] => return Err(LocateError::Missing),
+                [name] => path.push(name),
+                [one, other, ..] => return Err(LocateError::Ambiguous(one.clone(), other.clone())),
+            }
+        }
+        Ok(path)
+    }
+
+    pub(crate) fn open_located(&self, located: Located) -> Result<NamedFile, ImportSourceError> {
+        self.open_checked(located, self.is_trusted())
+    }
+
+    fn open_checked(&self, located: Located, may_be_device: bool) -> Result<NamedFile, ImportSourceError> {
+        let Located { path, directory, .. } = located;
         let failed = |source| ImportSourceError::Open { path: path.clone(), source };
         let status = self.files.status(&path).map_err(failed)?;
         match status.kind {
@@ -55,12 +159,8 @@ impl FileAccess {
             FileKind::BlockDevice => return Err(ImportSourceError::Special { path, kind: "a block device" }),
             FileKind::Other => return Err(ImportSourceError::Special { path, kind: "a directory or a special file" }),
         }
+        self.found_in.lock().insert(path.clone(), directory);
         Ok(NamedFile { data: self.files.open(&path).map_err(failed)?, path })
-    }
-
-    /// The regular files that have been opened.
-    pub(crate) fn opened_paths(&self) -> Vec<PathBuf> {
-        self.opened.lock().iter().map(|(path, _)| path.clone()).collect()
     }
 
     /// Checks that no file has changed since it was opened.
@@ -77,30 +177,35 @@ impl FileAccess {
     }
 }
 
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+impl LocateError {
+    /// The error for the file that the one at `from` calls `name`.
+    pub(crate) fn into_open_error(self, from: &Path, name: &str, advice: &str) -> ImportSourceError {
+        let path = directory_of(from).join(name.replace('\\', "/"));
+        let kind = match self {
+            Self::Io(source) => return ImportSourceError::Open { path, source },
+            Self::Missing => io::ErrorKind::NotFound,
+            Self::Outside(_) | Self::Ambiguous(..) => io::ErrorKind::PermissionDenied,
+        };
+        let reason = format!("{} refers to it, but {self}; {advice}", from.display());
+        ImportSourceError::Open { path, source: io::Error::new(kind, reason) }
+    }
+}
+
 impl ReferencedFiles for FileAccess {
-    /// A VM that was copied still has the paths of its old host, so the file is also looked for beside `from`.
     fn open(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError> {
-        let (directory, name) = (from.parent().unwrap_or(from), name.replace('\\', "/"));
-        // An OVF should have URLs, but not every exporter escapes them.
-        let decoded = percent_decode_str(&name).decode_utf8_lossy();
-        let base_name = decoded.rsplit('/').next().filter(|_| !self.is_trusted());
-        let mut error = io::Error::from(io::ErrorKind::NotFound);
-        for candidate in [name.as_str(), &decoded].into_iter().chain(base_name) {
-            match self.files.resolve(&directory.join(candidate)) {
-                // A snapshot and its parent in another directory may have the same name.
-                Ok(real) if real == from => {}
-                Ok(real) if real.starts_with(&self.root) => return self.open_resolved(real, self.is_trusted()),
-                Ok(_) => {
-                    let (from, root) = (from.display(), self.root.display());
-                    let reason = format!(
-                        "{from} refers to it, but it is outside of {root}; copy it there, or name it with --disk"
-                    );
-                    error = io::Error::new(io::ErrorKind::PermissionDenied, reason);
-                }
-                Err(other) if other.kind() != io::ErrorKind::NotFound => error = other,
-                Err(_) => {}
-            }
-        }
-        Err(ImportSourceError::Open { path: directory.join(name), source: error })
+        let located = self.locate(from, name).map_err(|error| {
+            let is_elsewhere = matches!(error, LocateError::Outside(_)) || base_name(name) != name;
+            error.into_open_error(from, name, if is_elsewhere { IMAGE_ADVICE } else { "copy all files of the disk" })
+        })?;
+        self.open_located(located)
+    }
+
+    fn open_or_copy(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError> {
+        let located = self.locate(from, name).or_else(|error| self.locate_copy(from, name).map_err(|_| error));
+        self.open_located(located.map_err(|error| error.into_open_error(from, name, "copy it beside that file"))?)
     }
 }

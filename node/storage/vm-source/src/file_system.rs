@@ -1,6 +1,7 @@
 //! The places where a source VM's files can be: this host, another one, or an archive.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Seek as _, SeekFrom},
     os::unix::fs::{FileTypeExt as _, MetadataExt as _},
@@ -8,6 +9,9 @@ use std::{
 };
 
 use pollux_image::{ArchiveEntry, FileSlice};
+
+/// Maximum number of names that are read from a directory.
+pub(crate) const NAMES_MAX: usize = 10_000;
 
 /// The properties of a file that reveal a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +34,8 @@ pub(crate) trait FileSystem: Send + Sync {
     /// The absolute path, without symbolic links.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
     fn status(&self, path: &Path) -> io::Result<FileStatus>;
+    /// Up to [`NAMES_MAX`] names in a directory.
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
     /// Opens a regular file or a block device.
     fn open(&self, path: &Path) -> io::Result<FileSlice>;
 }
@@ -53,6 +59,11 @@ impl FileSystem for LocalFiles {
         Ok(FileStatus { kind, bytes: meta.len(), modified })
     }
 
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(directory)?.take(NAMES_MAX);
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
     fn open(&self, path: &Path) -> io::Result<FileSlice> {
         let mut file = File::open(path)?;
         let bytes = file.seek(SeekFrom::End(0))?;
@@ -67,12 +78,14 @@ pub(crate) struct ArchivedFiles {
 }
 
 impl ArchivedFiles {
-    /// Archives that were made on Windows differ from their descriptors in letter case.
-    fn find(&self, path: &Path) -> io::Result<&ArchiveEntry> {
+    fn relative(&self, path: &Path) -> io::Result<PathBuf> {
         let parts = path.strip_prefix(&self.path).map_err(|_| io::ErrorKind::NotFound)?.components();
-        let name: PathBuf = parts.filter(|part| *part != Component::CurDir).collect();
-        let by = |same: fn(&str, &str) -> bool| self.entries.iter().find(|it| same(&it.name, &name.to_string_lossy()));
-        by(str::eq).or_else(|| by(str::eq_ignore_ascii_case)).ok_or_else(|| io::ErrorKind::NotFound.into())
+        Ok(parts.filter(|part| *part != Component::CurDir).collect())
+    }
+
+    fn find(&self, path: &Path) -> io::Result<&ArchiveEntry> {
+        let name = self.relative(path)?;
+        self.entries.iter().find(|entry| Path::new(&entry.name) == name).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -83,6 +96,13 @@ impl FileSystem for ArchivedFiles {
 
     fn status(&self, path: &Path) -> io::Result<FileStatus> {
         Ok(FileStatus { kind: FileKind::Regular, bytes: self.find(path)?.data.bytes(), modified: 0 })
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        let directory = self.relative(directory)?;
+        let below = self.entries.iter().filter_map(|entry| Path::new(&entry.name).strip_prefix(&directory).ok());
+        let names: BTreeSet<_> = below.filter_map(|path| path.iter().next()).collect();
+        Ok(names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect())
     }
 
     fn open(&self, path: &Path) -> io::Result<FileSlice> {

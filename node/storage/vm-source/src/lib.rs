@@ -8,6 +8,7 @@
 //! It runs in the CLI, with the user's files and SSH keys. It must never depend on the API or the daemon's packages.
 
 pub mod description;
+mod disk_files;
 mod error;
 mod file_access;
 mod file_system;

@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     error::SourceError,
-    file_system::{FileKind, FileStatus, FileSystem},
+    file_system::{FileKind, FileStatus, FileSystem, NAMES_MAX},
 };
 
 /// Bytes per request: the most that every OpenSSH returns.
@@ -114,6 +114,24 @@ impl FileSystem for SftpFiles {
             kind,
             bytes: status.size.unwrap_or_default(),
             modified: status.mtime.unwrap_or_default().into(),
+        })
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        self.call(async {
+            let session = &self.0.session;
+            let handle = session.opendir(directory.to_string_lossy()).await?.handle;
+            let mut names = Vec::new();
+            while names.len() < NAMES_MAX {
+                match session.readdir(&handle).await {
+                    Ok(reply) if reply.files.is_empty() => break,
+                    Ok(reply) => names.extend(reply.files.into_iter().map(|file| file.filename)),
+                    Err(SftpError::Status(status)) if status.status_code == StatusCode::Eof => break,
+                    Err(error) => return Err(error),
+                }
+            }
+            session.close(handle).await?;
+            Ok(names)
         })
     }
 

@@ -1,7 +1,6 @@
 //! Finds the description of a VM, and opens its disks.
 
 use std::{
-    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -12,17 +11,16 @@ use pollux_image::{
 };
 
 use crate::{
-    description::{self, DESCRIPTION_BYTES_MAX, DiskContent, SourceDisk, SourceVm, storage},
+    description::{self, DESCRIPTION_BYTES_MAX, DiskContent, HIBERNATED_MEMORY, SourceDisk, SourceVm, storage},
+    disk_files::{DiskFile, DiskFiles, DiskLabel},
     error::SourceError,
     file_access::FileAccess,
-    file_system::{ArchivedFiles, FileSystem, LocalFiles},
+    file_system::{ArchivedFiles, FileKind, FileSystem, LocalFiles},
     sftp::{SftpFiles, SshLocation},
 };
 
 /// Maximum size of an unpacked file, in bytes: that of a volume.
 const UNPACKED_BYTES_MAX: u64 = 16 << 40;
-/// Maximum number of chunks of a file in an OVF package.
-const CHUNKS_MAX: usize = 512;
 /// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
 const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
 
@@ -47,13 +45,19 @@ struct SourceFiles {
     manifest: Option<NamedFile>,
     /// As in the description.
     running_marker: String,
+    disks: DiskFiles,
 }
 
 /// A disk whose first file is open.
 pub struct DiskSource {
     files: Arc<SourceFiles>,
     access: Arc<FileAccess>,
+    label: DiskLabel,
     file: NamedFile,
+    /// Its name in the description, if the file was not found by exactly that.
+    pub stands_for: Option<String>,
+    /// As in the description.
+    backing_files: usize,
     /// The files that the manifest has to list: the disk, or its chunks.
     listed: Vec<NamedFile>,
     is_raw: bool,
@@ -106,6 +110,11 @@ impl VmSource {
                 files.manifest = files.manifest.clone().or_else(beside);
             }
             files.running_marker.clone_from(&vm.running_marker);
+            files.disks = DiskFiles::new(vm.disks.iter().filter_map(SourceDisk::file_name).collect());
+            let has_marker = files.access.is_trusted() && !vm.hibernation_marker.is_empty();
+            if has_marker && files.access.files.status(Path::new(&vm.hibernation_marker)).is_ok() {
+                vm.skip(HIBERNATED_MEMORY);
+            }
             Ok(Self { vm, is_described, files: Arc::new(files) })
         })
         .await
@@ -130,34 +139,31 @@ impl VmSource {
         replacement: Option<PathBuf>,
         all_raw: bool,
     ) -> Result<Option<DiskSource>, SourceError> {
-        let (files, disk, is_described) = (self.files.clone(), self.vm.disks[index].clone(), self.is_described);
+        let files = self.files.clone();
+        let disk = self.vm.disks[index].clone();
+        let is_described = self.is_described;
         blocking(move || {
+            let label = DiskLabel { number: index + 1, slot: disk.slot.clone() };
+            let whole = |file| DiskFile { chunks: vec![file], stands_for: None };
             let mut is_declared_raw = disk.is_raw;
-            let (access, chunks) = match replacement {
+            let mut backing_files = disk.backing_files;
+            let (access, DiskFile { chunks, stands_for }) = match replacement {
                 Some(path) => {
                     // A file may be an export in any format.
-                    is_declared_raw &= files
-                        .host
-                        .files
-                        .status(&path)
-                        .is_ok_and(|it| matches!(it.kind, crate::file_system::FileKind::BlockDevice));
+                    let status = files.host.files.status(&path);
+                    is_declared_raw &= status.is_ok_and(|status| status.kind == FileKind::BlockDevice);
+                    backing_files = 0;
                     let (access, file) = FileAccess::open_named(files.host.files.clone(), &path)?;
-                    (Arc::new(access), vec![file])
+                    (Arc::new(access), whole(file))
                 }
-                None if !is_described => (files.access.clone(), vec![files.main.clone()]),
-                None => match files.path_of(index, &disk)? {
-                    Some(path) => {
-                        let (earlier, chunks) = (files.access.opened_paths(), files.open_chunks(&path)?);
-                        // A disk on another datastore often has the same file name as a layer of the first.
-                        if earlier.contains(&chunks[0].path) {
-                            let reason = format!("{path} was not found, or is a file of another disk");
-                            return Err(SourceError::DiskUnavailable { number: index + 1, slot: disk.slot, reason });
-                        }
-                        (files.access.clone(), chunks)
-                    }
-                    None => return Ok(None),
-                },
+                None if !is_described => (files.access.clone(), whole(files.main.clone())),
+                None => {
+                    let Some(name) = files.path_of(&label, &disk)? else { return Ok(None) };
+                    (files.access.clone(), files.disks.open(&files.access, &files.main.path, &label, &name)?)
+                }
             };
+            files.disks.claim(&label, &chunks[0].path, stands_for.as_deref())?;
+
             let data = match &chunks[..] {
                 [file] => file.data.clone(),
                 _ => {
@@ -173,13 +179,28 @@ impl VmSource {
             let listed = if Arc::ptr_eq(&access, &files.access) { chunks } else { Vec::new() };
             // The first bytes of a raw disk are the guest's.
             let is_compressed = !is_declared_raw && is_compressed(&file.path, &file.data)?;
-            Ok(Some(DiskSource { files, access, file, listed, is_raw, is_compressed }))
+            Ok(Some(DiskSource {
+                files,
+                access,
+                label,
+                file,
+                stands_for,
+                backing_files,
+                listed,
+                is_raw,
+                is_compressed,
+            }))
         })
         .await
     }
 }
 
 impl SourceFiles {
+    fn new(tool: QemuImg, host: Arc<FileAccess>, access: Arc<FileAccess>, main: NamedFile) -> Self {
+        let disks = DiskFiles::new(Vec::new());
+        Self { tool, host, access, main, manifest: None, running_marker: String::new(), disks }
+    }
+
     fn open(tool: QemuImg, files: Arc<dyn FileSystem>, path: &Path) -> Result<Self, SourceError> {
         let (host, mut main) = FileAccess::open_named(files, path)?;
         let host = Arc::new(host);
@@ -188,7 +209,7 @@ impl SourceFiles {
             main.data = decompress(&tool, &main.path, main.data, UNPACKED_BYTES_MAX)?;
         }
         let Some(entries) = archive_entries(&main.path, &main.data)? else {
-            return Ok(Self { tool, access: host.clone(), host, main, manifest: None, running_marker: String::new() });
+            return Ok(Self::new(tool, host.clone(), host, main));
         };
         let descriptors: Vec<_> = entries.iter().filter(|it| it.name.to_ascii_lowercase().ends_with(".ovf")).collect();
         // Some cloud images are an archive of one disk.
@@ -207,7 +228,7 @@ impl SourceFiles {
             entries.iter().find(|it| !descriptors.is_empty() && it.name.to_ascii_lowercase().ends_with(".mf"));
         let manifest = manifest.map(|it| NamedFile { path: main.path.join(&it.name), data: it.data.clone() });
         let (access, main) = FileAccess::open_named(Arc::new(ArchivedFiles { path: main.path, entries }), &inner)?;
-        Ok(Self { tool, host, access: Arc::new(access), main, manifest, running_marker: String::new() })
+        Ok(Self { manifest, ..Self::new(tool, host, Arc::new(access), main) })
     }
 
     fn check_stopped(&self) -> Result<(), SourceError> {
@@ -227,34 +248,17 @@ impl SourceFiles {
     }
 
     /// The path of a disk's file, as the description or its host's storage configuration has it.
-    fn path_of(&self, index: usize, disk: &SourceDisk) -> Result<Option<String>, SourceError> {
-        let unavailable = |reason| SourceError::DiskUnavailable { number: index + 1, slot: disk.slot.clone(), reason };
+    fn path_of(&self, label: &DiskLabel, disk: &SourceDisk) -> Result<Option<String>, SourceError> {
         match &disk.content {
             DiskContent::File(path) => Ok(Some(path.clone())),
             DiskContent::Blank => Ok(None),
-            DiskContent::Unavailable(reason) => Err(unavailable(reason.clone())),
+            DiskContent::Unavailable(reason) => Err(label.unavailable(reason)),
             DiskContent::Volume(volume) if !self.access.is_trusted() => Ok(Some(volume.name.clone())),
             DiskContent::Volume(volume) => {
                 let configuration = read_text(&self.access.open(&self.main.path, &storage::configuration_of(volume))?)?;
-                storage::path_of(volume, &configuration).map(Some).map_err(|error| unavailable(error.to_string()))
+                storage::path_of(volume, &configuration).map(Some).map_err(|error| label.unavailable(error.to_string()))
             }
         }
-    }
-
-    /// Opens a file, or the chunks into which an OVF package has split it.
-    fn open_chunks(&self, name: &str) -> Result<Vec<NamedFile>, ImportSourceError> {
-        let open = |name: &str| self.access.open(&self.main.path, name);
-        open(name).map(|file| vec![file]).or_else(|error| {
-            let mut chunks = Vec::new();
-            for number in 0..CHUNKS_MAX {
-                match open(&format!("{name}.{number:09}")) {
-                    Err(ImportSourceError::Open { source, .. }) if source.kind() == io::ErrorKind::NotFound => break,
-                    Err(_) if number == 0 => break,
-                    chunk => chunks.push(chunk?),
-                }
-            }
-            if chunks.is_empty() { Err(error) } else { Ok(chunks) }
-        })
     }
 }
 
@@ -276,7 +280,16 @@ impl DiskSource {
             let (tool, packed) = (tool.clone(), file.clone());
             file.data = blocking(move || Ok(decompress(&tool, &packed.path, packed.data, UNPACKED_BYTES_MAX)?)).await?;
         }
-        Ok(OpenDisk { image: LayeredImage::open(&tool, source.access.clone(), file, source.is_raw).await?, source })
+        let image = LayeredImage::open(&tool, source.access.clone(), file, source.is_raw).await?;
+        if image.layer_paths().count() <= source.backing_files {
+            let reason = "the description gives it a backing file that the image does not name; record that with \
+                          `qemu-img rebase -u`, or merge the files";
+            return Err(source.label.unavailable(reason));
+        }
+        for path in image.layer_paths().skip(1) {
+            source.files.disks.claim(&source.label, path, None)?;
+        }
+        Ok(OpenDisk { image, source })
     }
 }
 

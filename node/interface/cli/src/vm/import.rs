@@ -131,6 +131,9 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
             (source.find_disk(index, replacement, verb.format.is_some()).await, &source.vm.disks[index]);
         let found = found.map_err(source_error)?;
         let path = found.as_ref().map_or_else(|| "blank".to_owned(), |disk| disk.path().display().to_string());
+        if let Some(name) = found.as_ref().and_then(|disk| disk.stands_for.as_ref()) {
+            warnings.push(format!("disk {}: {name} does not exist, so {path} is taken for it", index + 1));
+        }
         let (disk, size) = match found {
             None => (Disk::Blank, described.size.map(|size| size.next_multiple_of(512))),
             Some(disk) if disk.is_compressed => (Disk::Compressed(disk), None),

@@ -1,80 +1,116 @@
 //! libvirt's domain XML, which virt-v2v writes, too.
 
+mod rules;
+
 use super::{
-    DescriptionError, DiskBus, DiskContent, SourceDisk, SourceNic, SourceVm, StorageVolume,
+    DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceNic, SourceVm, StorageVolume,
+    setting_rules::{FLOPPY, NETWORK_BOOT},
     text::{self, is_true, number},
     xml::Element,
 };
 
-/// The devices that Pollux does not have.
-const UNSUPPORTED: [(&str, &str); 7] = [
-    ("hostdev", "a PCI or USB passthrough device"),
-    ("filesystem", "shared folders"),
-    ("sound", "a sound card"),
-    ("redirdev", "USB devices"),
-    ("parallel", "a parallel port"),
-    ("shmem", "shared memory"),
-    ("vsock", "a vsock device"),
-];
+/// Parts of the paths of UEFI firmware, in lower case.
+const UEFI_LOADERS: [&str; 3] = ["ovmf", "edk2", "efi"];
+/// Parts of the paths of a BIOS.
+const BIOS_LOADERS: [&str; 2] = ["bios", "hvmloader"];
 
 pub(super) fn parse(domain: &Element) -> Result<SourceVm, DescriptionError> {
-    let (os, devices) = (domain.child("os"), domain.child("devices"));
-    let (architecture, loader) = (os.child("type").attribute("arch"), os.child("loader"));
+    let os = domain.child("os");
+    let devices = domain.child("devices");
+    let architecture = os.child("type").attribute("arch");
     if os.child("type").text() == "exe" {
         return Err(DescriptionError::NotX86("a container".to_owned()));
     }
     if !matches!(architecture, "" | "x86_64" | "i686" | "i386") {
         return Err(DescriptionError::NotX86(format!("a VM for {architecture:.32}")));
     }
+
     let name = domain.child("name").text().to_owned();
-    let uefi =
-        os.attribute("firmware") == "efi" || loader.attribute("type") == "pflash" || loader.text().contains("OVMF");
-    let feature = |name| {
-        os.child("firmware")
-            .all("feature")
-            .find(|it| it.attribute("name") == name)
-            .map(|it| is_true(it.attribute("enabled")))
-    };
-    // A firmware that is capable of Secure Boot enforces it only with keys.
-    let has_keys =
-        [".ms.", "secboot", "-ms-"].iter().any(|mark| os.child("nvram").attribute("template").contains(mark));
     let vcpu = domain.child("vcpu");
     let vcpus = [vcpu.attribute("current"), vcpu.text()].into_iter().find(|count| !count.is_empty());
     let is_windows_id =
-        domain.child("metadata").named("os").iter().any(|it| it.attribute("id").contains("microsoft.com/win"));
+        domain.child("metadata").named("os").iter().any(|system| system.attribute("id").contains("microsoft.com/win"));
     let mut vm = SourceVm {
         running_marker: format!("/run/libvirt/qemu/{name}.pid"),
+        hibernation_marker: format!("/var/lib/libvirt/qemu/save/{name}.save"),
         name,
         vcpus: Some(vcpus.map_or(Ok(1), |count| number("vcpu", count))?),
-        memory_mib: Some(domain.child("memory")).filter(|it| it.exists()).map(memory_mib).transpose()?,
-        uefi,
-        secure_boot: uefi && feature("enrolled-keys").unwrap_or(has_keys),
+        memory_mib: memory_mib(domain)?,
         tpm: devices.child("tpm").exists(),
         windows: is_windows_id || !domain.child("features").child("hyperv").children.is_empty(),
         uuid: text::uuid(domain.child("uuid").text()),
         notes: [domain.child("title").text(), domain.child("description").text()].join("\n").trim().to_owned(),
         ..SourceVm::default()
     };
-    if os.child("kernel").exists() {
-        vm.skip("its direct kernel boot; the disk needs a boot loader, or use `pollux vm set --kernel`");
+    set_firmware(&mut vm, os);
+    let clock = domain.child("clock");
+    vm.note_clock(
+        matches!(clock.attribute("offset"), "localtime" | "timezone") || clock.attribute("basis") == "localtime",
+    );
+
+    let mut scsi = devices.all("controller").filter(|controller| controller.attribute("type") == "scsi").peekable();
+    let has_virtio_scsi =
+        scsi.peek().is_some() && scsi.all(|controller| controller.attribute("model").starts_with("virtio"));
+    for disk in disks_in_boot_order(devices) {
+        add_disk(&mut vm, disk, has_virtio_scsi);
     }
-    if domain.child("cputune").exists() || domain.child("numatune").exists() {
-        vm.skip("CPU pinning and NUMA tuning");
-    }
-    let mut disks: Vec<_> = devices.all("disk").collect();
-    disks.sort_by_key(|disk| disk.child("boot").attribute("order").parse().unwrap_or(u32::MAX));
-    let mut scsi = devices.all("controller").filter(|it| it.attribute("type") == "scsi").peekable();
-    let has_virtio_scsi = scsi.peek().is_some() && scsi.all(|it| it.attribute("model").starts_with("virtio"));
-    disks.into_iter().for_each(|disk| add_disk(&mut vm, disk, has_virtio_scsi));
     for interface in devices.all("interface") {
         add_nic(&mut vm, interface)?;
     }
-    UNSUPPORTED.iter().filter(|(device, _)| devices.child(device).exists()).for_each(|(_, what)| vm.skip(*what));
+    if os.child("boot").attribute("dev") == "network" {
+        vm.skip(NETWORK_BOOT);
+    }
+    vm.check_settings(domain.settings(), &[&rules::RULES]);
     Ok(vm)
 }
 
-fn memory_mib(memory: &Element) -> Result<u64, DescriptionError> {
-    let unit = memory.attribute("unit").to_ascii_lowercase();
+fn set_firmware(vm: &mut SourceVm, os: &Element) {
+    let loader = os.child("loader");
+    let path = loader.text().to_ascii_lowercase();
+    let has_any = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
+    vm.uefi =
+        os.attribute("firmware") == "efi" || loader.attribute("type") == "pflash" || has_any(&path, &UEFI_LOADERS);
+    if !vm.uefi {
+        if !path.is_empty() && !has_any(&path, &BIOS_LOADERS) {
+            vm.skip(format!("its firmware {}; if that is UEFI, add --firmware uefi", loader.text()));
+        }
+        return;
+    }
+
+    let feature = |name| {
+        let feature = os.child("firmware").all("feature").find(|feature| feature.attribute("name") == name);
+        feature.map(|feature| is_true(feature.attribute("enabled")))
+    };
+    // A firmware that is capable of Secure Boot enforces it only with keys, which the template of its variables has.
+    let template = os.child("nvram").attribute("template").to_ascii_lowercase();
+    let has_keys = has_any(&template, &[".ms.", "-ms-", "secboot"]) || has_any(&path, &[".ms.", "-ms-"]);
+    vm.secure_boot = feature("secure-boot") != Some(false) && feature("enrolled-keys").unwrap_or(has_keys);
+
+    let is_capable = is_true(loader.attribute("secure")) || feature("secure-boot") == Some(true);
+    if is_capable && !vm.secure_boot && template.is_empty() && feature("enrolled-keys").is_none() {
+        vm.skip("Secure Boot, if it was on; the description does not say whether its firmware has keys");
+    }
+}
+
+/// The memory without the NVDIMMs, which libvirt includes in the total.
+fn memory_mib(domain: &Element) -> Result<Option<u64>, DescriptionError> {
+    let Some(total) = ["memory", "currentmemory"].map(|name| domain.child(name)).into_iter().find(|size| size.exists())
+    else {
+        return Ok(None);
+    };
+    let mut total = bytes(total)?;
+    for device in domain.child("devices").all("memory") {
+        if matches!(device.attribute("model"), "nvdimm" | "virtio-pmem") {
+            let rest = total.saturating_sub(bytes(device.child("target").child("size"))?);
+            // libvirt corrects a total that leaves the devices out.
+            total = if rest > 0 { rest } else { total };
+        }
+    }
+    Ok(Some(text::mib(total)))
+}
+
+fn bytes(size: &Element) -> Result<u64, DescriptionError> {
+    let unit = size.attribute("unit").to_ascii_lowercase();
     let power = ['b', 'k', 'm', 'g', 't']
         .into_iter()
         .zip(0..)
@@ -82,65 +118,115 @@ fn memory_mib(memory: &Element) -> Result<u64, DescriptionError> {
     let (_, power) = power.ok_or_else(|| DescriptionError::value("unit of memory", &unit))?;
     // `MB` is decimal, but `M` and `MiB` are not.
     let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
-    Ok(text::mib(number::<u64>("memory", memory.text())?.saturating_mul(base.pow(power))))
+    Ok(number::<u64>("memory", size.text())?.saturating_mul(base.pow(power)))
+}
+
+/// Disks without a boot order follow as libvirt sorts them: by the first appearance of their bus, then by their target.
+fn disks_in_boot_order(devices: &Element) -> Vec<&Element> {
+    let mut buses = Vec::new();
+    let mut disks = Vec::new();
+    for disk in devices.all("disk") {
+        let target = disk.child("target").attribute("dev");
+        let bus = (disk.child("target").attribute("bus"), target.get(..2));
+        // There are only a few, unless the description is hostile.
+        if !buses.contains(&bus) && buses.len() < 16 {
+            buses.push(bus);
+        }
+        let order = disk.child("boot").attribute("order").parse().unwrap_or(u32::MAX);
+        disks.push(((order, buses.iter().position(|other| *other == bus), target.len(), target), disk));
+    }
+    disks.sort_by_key(|(rank, _)| *rank);
+    disks.into_iter().map(|(_, disk)| disk).collect()
 }
 
 fn add_disk(vm: &mut SourceVm, disk: &Element, has_virtio_scsi: bool) {
-    let (source, target) = (disk.child("source"), disk.child("target"));
-    let path = [source.attribute("file"), source.attribute("dev")].into_iter().find(|path| !path.is_empty());
+    let source = disk.child("source");
     match disk.attribute("device") {
-        "cdrom" => return path.into_iter().for_each(|path| vm.skip(format!("the ISO {path}"))),
-        "floppy" => return vm.skip("a floppy drive"),
+        "cdrom" => {
+            let names = ["file", "dev", "volume", "name"].map(|name| source.attribute(name));
+            if let Some(name) = names.into_iter().find(|name| !name.is_empty()) {
+                vm.skip(format!("the ISO {name}"));
+            }
+            return;
+        }
+        "floppy" => return vm.skip(FLOPPY),
         _ => {}
     }
-    let content = match (path, source.attribute("pool"), source.attribute("protocol")) {
-        _ if !disk.named("encryption").is_empty() => DiskContent::Unavailable("it is encrypted".to_owned()),
-        (Some(path), ..) => DiskContent::File(path.to_owned()),
-        (None, "", "") => DiskContent::Unavailable("it has no file".to_owned()),
-        (None, "", protocol) => {
-            DiskContent::Unavailable(format!("it is on {protocol}; map it to a device or export it"))
-        }
-        (None, pool, _) => DiskContent::Volume(StorageVolume {
-            is_proxmox: false,
-            storage: pool.to_owned(),
-            name: source.attribute("volume").to_owned(),
-        }),
-    };
-    let slot = target.attribute("dev").to_owned();
-    if disk.child("shareable").exists() {
-        vm.skip(format!("the sharing of {slot} with other VMs"));
+
+    let slot = disk.child("target").attribute("dev").to_owned();
+    let traits = [
+        (disk.child("shareable").exists(), DiskTrait::Shared),
+        (disk.child("readonly").exists(), DiskTrait::ReadOnly),
+        (disk.child("transient").exists(), DiskTrait::Nonpersistent),
+        (!matches!(disk.child("blockio").attribute("logical_block_size"), "" | "512"), DiskTrait::LargeSectors),
+    ];
+    for (_, disk_trait) in traits.into_iter().filter(|(applies, _)| *applies) {
+        vm.skip_disk_trait(&slot, disk_trait);
     }
-    // libvirt does not probe: without a format the disk is raw.
-    let is_raw = matches!(disk.child("driver").attribute("type"), "" | "raw");
-    let bus = match target.attribute("bus") {
+
+    let bus = match disk.child("target").attribute("bus") {
         "virtio" => DiskBus::Virtio,
         "" if slot.starts_with("vd") => DiskBus::Virtio,
         "scsi" if has_virtio_scsi => DiskBus::VirtioScsi,
         _ => DiskBus::Emulated,
     };
-    let serial = Some(disk.child("serial").text().to_owned()).filter(|serial| !serial.is_empty());
-    vm.disks.push(SourceDisk { slot, content, size: None, is_raw, bus, serial });
+    let backing_chain =
+        std::iter::successors(Some(disk.child("backingstore")), |file| Some(file.child("backingstore")));
+    vm.disks.push(SourceDisk {
+        slot,
+        content: disk_content(disk),
+        size: None,
+        // libvirt does not probe: without a format the disk is raw.
+        is_raw: matches!(disk.child("driver").attribute("type"), "" | "raw"),
+        bus,
+        serial: Some(disk.child("serial").text().to_owned()).filter(|serial| !serial.is_empty()),
+        backing_files: backing_chain.take_while(|file| file.child("source").exists()).count(),
+    });
+}
+
+fn disk_content(disk: &Element) -> DiskContent {
+    let source = disk.child("source");
+    let path = [source.attribute("file"), source.attribute("dev")].into_iter().find(|path| !path.is_empty());
+    let unavailable = |reason: &str| DiskContent::Unavailable(reason.to_owned());
+    match (path, source.attribute("pool"), source.attribute("protocol")) {
+        _ if !disk.named("encryption").is_empty() => unavailable("it is encrypted"),
+        _ if !disk.named("slices").is_empty() => unavailable("it is only a slice of its file"),
+        (Some(path), ..) => DiskContent::File(path.to_owned()),
+        (None, "", "") => unavailable("it has no file"),
+        (None, "", protocol) => unavailable(&format!("it is on {protocol}; map it to a device or export it")),
+        (None, pool, _) => DiskContent::Volume(StorageVolume {
+            is_proxmox: false,
+            storage: pool.to_owned(),
+            name: source.attribute("volume").to_owned(),
+        }),
+    }
 }
 
 fn add_nic(vm: &mut SourceVm, interface: &Element) -> Result<(), DescriptionError> {
-    if interface.attribute("type") == "hostdev" {
-        vm.skip("the passthrough of an SR-IOV NIC");
+    let source = interface.child("source");
+    let names = ["network", "bridge", "dev"].map(|name| source.attribute(name));
+    let network = names.into_iter().find(|name| !name.is_empty()).unwrap_or(interface.attribute("type")).to_owned();
+    vm.note_disconnected(interface.child("link").attribute("state") == "down", &network);
+    if interface.child("boot").attribute("order") == "1" {
+        vm.skip(NETWORK_BOOT);
     }
-    if interface.child("filterref").exists() {
-        vm.skip("network filters");
-    }
-    let names = ["network", "bridge", "dev"].map(|name| interface.child("source").attribute(name));
+
     let vlan = interface.child("vlan");
+    let port_group = source.attribute("portgroup");
+    if !port_group.is_empty() {
+        vm.skip(format!(
+            "the port group {port_group:?} of the network {network:?}; if it has a VLAN, give that with --net"
+        ));
+    }
     let is_trunk = is_true(vlan.attribute("trunk")) || vlan.all("tag").count() > 1;
     let (untagged, tagged): (Vec<_>, Vec<_>) =
         vlan.all("tag").partition(|tag| !is_trunk || tag.attribute("nativemode") == "untagged");
-    let network = names.into_iter().find(|name| !name.is_empty()).unwrap_or(interface.attribute("type")).to_owned();
-    vm.note_disconnected(interface.child("link").attribute("state") == "down", &network);
+    let trunk: Vec<_> = tagged.iter().map(|tag| tag.attribute("id")).collect();
     vm.nics.push(SourceNic {
         network,
         mac: text::mac(interface.child("mac").attribute("address")),
         vlan: untagged.first().map(|tag| number("VLAN", tag.attribute("id"))).transpose()?,
-        trunk: (!tagged.is_empty()).then(|| tagged.iter().map(|tag| tag.attribute("id")).collect::<Vec<_>>().join(",")),
+        trunk: (!trunk.is_empty()).then(|| trunk.join(",")),
         mtu: interface.child("mtu").attribute("size").parse().ok(),
         virtio: interface.child("model").attribute("type").starts_with("virtio"),
     });

@@ -1,139 +1,215 @@
-//! OVF descriptors (DMTF DSP0243), with the extensions of VMware, VirtualBox and oVirt.
+//! OVF descriptors (DMTF DSP0243), with the extensions of VMware, VirtualBox, oVirt and Xen.
 
-use std::collections::BTreeMap;
+mod disks;
+mod items;
+mod rules;
+mod vendors;
 
+use self::items::{Item, kind};
 use super::{
-    DEVICES_MAX, DescriptionError, DiskBus, DiskContent, SourceDisk, SourceNic, SourceVm,
+    DescriptionError, SourceNic, SourceVm,
+    setting_rules::{
+        FLOPPY, PARALLEL_PORT, PCI_PASSTHROUGH, PERSISTENT_MEMORY, SERIAL_PORT, SOUND, Setting, USB, WATCHDOG,
+    },
     text::{self, is_true, number},
     xml::Element,
 };
 
-/// Values of `ResourceType` (CIM_ResourceAllocationSettingData).
-const OTHER: u32 = 1;
-const CPU: u32 = 3;
-const MEMORY: u32 = 4;
-const NIC: u32 = 10;
-const CD_DRIVES: [u32; 2] = [15, 16];
-const DISKS: [u32; 2] = [17, 31];
-/// The types that Pollux does not have.
-const UNSUPPORTED: [(u32, &str); 5] =
-    [(14, "a floppy drive"), (21, "a serial port"), (22, "a parallel port"), (23, "USB devices"), (35, "a sound card")];
+const ISO: &str = "the ISO in its CD-ROM drive";
+/// oVirt's types of the devices that Pollux has itself.
+const OVIRT_OWN_DEVICES: [&str; 7] = ["balloon", "rng", "controller", "channel", "console", "video", "graphics"];
 
-/// OVF 0.9 and oVirt write `<Section xsi:type="ovf:DiskSection_Type">` for `<DiskSection>`.
+/// One VM of a descriptor.
+struct Ovf<'a> {
+    envelope: &'a Element,
+    system: &'a Element,
+    is_only_system: bool,
+    hardware: &'a Element,
+    /// The ID of the default deployment option.
+    option: &'a str,
+    items: Vec<Item<'a>>,
+}
+
+/// The name of an element. OVF 0.9 and oVirt write `<Section xsi:type="ovf:DiskSection_Type">` for `<DiskSection>`.
+fn section_name(element: &Element) -> String {
+    let kind = element.attribute("type").rsplit(':').next().unwrap_or_default().to_ascii_lowercase();
+    kind.strip_suffix("_type").unwrap_or(&element.name).to_owned()
+}
+
 fn sections<'a>(within: &'a Element, name: &str) -> Vec<&'a Element> {
-    let typed = format!("{name}_type");
-    within.find(&|it| {
-        it.name == name || it.attribute("type").rsplit(':').next().is_some_and(|it| it.eq_ignore_ascii_case(&typed))
-    })
+    within.find(&|element| element.name == name || section_name(element) == name)
 }
 
 fn name_of(system: &Element) -> &str {
-    Some(system.child("name").text()).filter(|name| !name.is_empty()).unwrap_or(system.attribute("id"))
+    // Xen's IDs are UUIDs, and it has the name in the hardware section.
+    let hardware = system.child("virtualhardwaresection");
+    let is_xen = hardware.child("virtualsystemotherconfigurationdata").exists();
+    let xen_name = if is_xen { hardware.child("system").child("elementname").text() } else { "" };
+    [system.child("name").text(), xen_name].into_iter().find(|name| !name.is_empty()).unwrap_or(system.attribute("id"))
 }
 
 pub(super) fn parse(envelope: &Element, wanted: Option<&str>) -> Result<SourceVm, DescriptionError> {
     let systems = sections(envelope, "virtualsystem");
-    let chosen = wanted.and_then(|name| systems.iter().find(|it| name_of(it).eq_ignore_ascii_case(name)));
-    let system = match (chosen, &systems[..]) {
-        (Some(system), _) => system,
-        (None, [only]) if wanted.is_none() => only,
-        (None, []) => return Err(DescriptionError::NoVm),
-        _ => {
-            return Err(DescriptionError::SeveralVms(
-                systems.iter().take(32).map(|it| name_of(it).to_owned()).collect(),
-            ));
-        }
-    };
+    let system = choose_system(&systems, wanted)?;
     let mut vm = SourceVm { name: name_of(system).to_owned(), ..SourceVm::default() };
-    let annotation = system.named("annotation").first().map(|it| it.text());
+    let annotation = system.named("annotation").first().map(|annotation| annotation.text());
     annotation.unwrap_or(system.child("description").text()).clone_into(&mut vm.notes);
-    vm.windows = sections(system, "operatingsystemsection").iter().any(|os| {
-        [os.attribute("ostype"), os.child("description").text(), os.child("ostype").text()]
-            .into_iter()
-            .any(text::is_windows)
-    });
+    for os in sections(system, "operatingsystemsection") {
+        let names = [os.attribute("ostype"), os.child("description").text(), os.child("ostype").text()];
+        vm.windows |= names.into_iter().any(text::is_windows);
+        if names[0].starts_with("arm") || names[2].ends_with("_arm64") {
+            return Err(DescriptionError::NotX86("an ARM VM".to_owned()));
+        }
+    }
+
     let hardware = sections(system, "virtualhardwaresection").first().copied().ok_or(DescriptionError::NoVm)?;
-    let items = items(envelope, hardware, &mut vm)?;
-    for item in &items {
+    let option = default_option(&mut vm, envelope);
+    let items = items::items(hardware, option)?;
+    let ovf = Ovf { envelope, system, is_only_system: systems.len() == 1, hardware, option, items };
+    for item in &ovf.items {
         add_device(&mut vm, item)?;
     }
-    add_disks(&mut vm, envelope, system, &items, systems.len() == 1)?;
-    add_vendor_settings(&mut vm, system);
-    if !system.named("property").is_empty() {
-        vm.skip("the vApp properties; an appliance that is configured through them starts with its defaults");
-    }
+    ovf.add_nics(&mut vm);
+    ovf.add_disks(&mut vm)?;
+    ovf.add_vendor_settings(&mut vm);
+    ovf.check_settings(&mut vm);
     Ok(vm)
 }
 
-fn resource_type(item: &Element) -> u32 {
-    item.child("resourcetype").text().parse().unwrap_or_default()
-}
-
-/// The devices of the default deployment option.
-fn items<'a>(
-    envelope: &Element,
-    hardware: &'a Element,
-    vm: &mut SourceVm,
-) -> Result<Vec<&'a Element>, DescriptionError> {
-    let options: Vec<_> =
-        sections(envelope, "deploymentoptionsection").into_iter().flat_map(|it| it.all("configuration")).collect();
-    let option = options
-        .iter()
-        .find(|it| is_true(it.attribute("default")))
-        .or(options.first())
-        .map_or("", |it| it.attribute("id"));
-    if options.len() > 1 {
-        vm.skip(format!("the deployment options other than {option}"));
-    }
-    let items =
-        hardware.children.iter().filter(|it| matches!(it.name.as_str(), "item" | "storageitem" | "ethernetportitem"));
-    let applies = |item: &&Element| {
-        let within = item.attribute("configuration");
-        (within.is_empty() || within.split_whitespace().any(|it| it == option))
-            && !matches!(item.attribute("bound"), "min" | "max")
+fn choose_system<'a>(systems: &[&'a Element], wanted: Option<&str>) -> Result<&'a Element, DescriptionError> {
+    // Two VMs may have one name, but not one ID.
+    let by_name = |name: &str| {
+        let named: Vec<_> = systems.iter().filter(|system| name_of(system).eq_ignore_ascii_case(name)).collect();
+        if let [only] = named[..] { Some(only) } else { systems.iter().find(|system| system.attribute("id") == name) }
     };
-    let items: Vec<_> = items.filter(applies).collect();
-    if items.len() > 4 * DEVICES_MAX { Err(DescriptionError::TooManyDevices) } else { Ok(items) }
+    match (wanted.and_then(by_name), systems) {
+        (Some(system), _) => Ok(system),
+        (None, [only]) if wanted.is_none() => Ok(only),
+        (None, []) => Err(DescriptionError::NoVm),
+        _ => {
+            let choice = |system: &&Element| {
+                let name = name_of(system);
+                let is_unique = systems.iter().filter(|other| name_of(other).eq_ignore_ascii_case(name)).count() == 1;
+                (if is_unique { name } else { system.attribute("id") }).to_owned()
+            };
+            Err(DescriptionError::SeveralVms(systems.iter().take(32).map(choice).collect()))
+        }
+    }
 }
 
-fn add_device(vm: &mut SourceVm, item: &Element) -> Result<(), DescriptionError> {
-    let value = |name| item.child(name).text();
-    let subtype = value("resourcesubtype").to_ascii_lowercase();
-    match resource_type(item) {
-        CPU if value("virtualquantity").is_empty() => {
-            let count = |name| value(name).parse().unwrap_or(1);
-            vm.vcpus = Some(
-                ["num_of_sockets", "cpu_per_socket", "threads_per_cpu"]
-                    .into_iter()
-                    .map(count)
-                    .fold(1, u32::saturating_mul),
-            );
+fn default_option<'a>(vm: &mut SourceVm, envelope: &'a Element) -> &'a str {
+    let sections = sections(envelope, "deploymentoptionsection");
+    let options: Vec<_> = sections.into_iter().flat_map(|section| section.all("configuration")).collect();
+    let default = options.iter().find(|option| is_true(option.attribute("default"))).or(options.first());
+    let id = default.map_or("", |option| option.attribute("id"));
+    if options.len() > 1 {
+        vm.skip(format!("the deployment options other than {id}"));
+    }
+    id
+}
+
+/// Handles a device other than a disk or a NIC.
+fn add_device(vm: &mut SourceVm, item: &Item<'_>) -> Result<(), DescriptionError> {
+    let subtype = item.subtype();
+    let ovirt_type = item.get("type").to_ascii_lowercase();
+    match item.kind() {
+        _ if subtype.contains("tpm") || ovirt_type == "tpm" => vm.tpm = true,
+        _ if subtype.contains("nvdimm.device") => vm.skip(PERSISTENT_MEMORY),
+        kind::CPU if item.get("virtualquantity").is_empty() => {
+            let counts = ["num_of_sockets", "cpu_per_socket", "threads_per_cpu"].map(|name| item.number(name));
+            vm.vcpus = Some(counts.into_iter().flatten().fold(1, u32::saturating_mul));
         }
-        CPU => vm.vcpus = Some(number("number of CPUs", value("virtualquantity"))?),
-        MEMORY => {
-            vm.memory_mib =
-                Some(text::mib(bytes("memory", value("virtualquantity"), value("allocationunits"), 1 << 20)?))
+        kind::CPU => vm.vcpus = Some(number("number of CPUs", item.get("virtualquantity"))?),
+        kind::MEMORY if item.get("virtualquantity").is_empty() => {
+            vm.skip("the size of its memory, which the description lacks; give it with --memory");
         }
-        NIC => {
-            let mac = text::mac(value("address")).or_else(|| text::mac(value("macaddress")));
-            // oVirt has a number for the model.
-            let virtio = subtype.contains("virtio") || subtype == "3";
-            vm.note_disconnected(value("automaticallocation").eq_ignore_ascii_case("false"), value("connection"));
-            vm.nics.push(SourceNic { network: value("connection").to_owned(), mac, virtio, ..SourceNic::default() });
+        kind::MEMORY => {
+            let memory = bytes("memory", item.get("virtualquantity"), item.get("allocationunits"), 1 << 20)?;
+            vm.memory_mib = Some(text::mib(memory));
         }
-        OTHER if subtype.contains("tpm") => vm.tpm = true,
-        OTHER if subtype.contains("passthrough") || subtype.contains("vgpu") => vm.skip("a PCI passthrough device"),
-        OTHER if subtype.contains("soundcard") => vm.skip("a sound card"),
-        kind if CD_DRIVES.contains(&kind) && !value("hostresource").is_empty() => {
-            vm.skip("the ISO in its CD-ROM drive")
-        }
+        kind::NIC if subtype.contains("sriov") => vm.skip("the passthrough of an SR-IOV NIC"),
+        kind::FLOPPY => vm.skip(FLOPPY),
+        kind::SERIAL_PORT => vm.skip(SERIAL_PORT),
+        kind::PARALLEL_PORT => vm.skip(PARALLEL_PORT),
+        kind::SOUND => vm.skip(SOUND),
         // oVirt lists a USB controller that is turned off.
-        kind if value("usbpolicy").is_empty() => {
-            UNSUPPORTED.iter().filter(|(it, _)| *it == kind).for_each(|(_, what)| vm.skip(*what))
+        kind::USB if item.is("usbpolicy", "disabled") => {}
+        kind::USB => vm.skip(USB),
+        kind if kind::CD_DRIVES.contains(&kind) => {
+            if !item.get("hostresource").is_empty() {
+                vm.skip(ISO);
+            }
         }
-        _ => {}
+        kind if kind == kind::NIC || kind::DISKS.contains(&kind) => {}
+        kind if kind::CONTROLLERS.contains(&kind) || kind::GRAPHICS.contains(&kind) => {}
+        kind::OVIRT_OTHER if OVIRT_OWN_DEVICES.contains(&ovirt_type.as_str()) => {}
+        _ if subtype == "vmware.vmci" => {}
+        _ if subtype.contains("passthrough") || subtype.contains("vgpu") || ovirt_type == "hostdev" => {
+            vm.skip(PCI_PASSTHROUGH);
+        }
+        _ if subtype.contains("soundcard") || ovirt_type == "sound" => vm.skip(SOUND),
+        _ if subtype.contains("watchdog") || ovirt_type == "watchdog" => vm.skip(WATCHDOG),
+        _ if ovirt_type == "redir" => vm.skip(USB),
+        kind => {
+            let names = ["elementname", "caption", "resourcesubtype", "device"].map(|name| item.get(name));
+            let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
+            vm.skip(format!("the device \"{name:.64}\" of the resource type {kind}"));
+        }
     }
     Ok(())
+}
+
+impl Ovf<'_> {
+    /// Adds the NICs in the order of their addresses, which decides their names in the guest.
+    fn add_nics(&self, vm: &mut SourceVm) {
+        let mut nics: Vec<_> = self.items.iter().filter(|item| item.kind() == kind::NIC).collect();
+        if nics.iter().all(|item| item.number("addressonparent").is_some()) {
+            nics.sort_by_key(|item| item.number("addressonparent"));
+        }
+        for item in nics {
+            let network = item.get("connection").to_owned();
+            let is_disconnected =
+                ["automaticallocation", "linked", "isplugged"].iter().any(|name| item.is(name, "false"));
+            vm.note_disconnected(is_disconnected, &network);
+            let mac = text::mac(item.get("address")).or_else(|| text::mac(item.get("macaddress")));
+            // oVirt has a number for the model.
+            let virtio = item.subtype().contains("virtio") || item.subtype() == "3";
+            vm.nics.push(SourceNic { network, mac, virtio, ..SourceNic::default() });
+        }
+    }
+
+    /// Checks the sections, and the settings of the devices.
+    fn check_settings(&self, vm: &mut SourceVm) {
+        let collections = sections(self.envelope, "virtualsystemcollection");
+        for element in
+            collections.iter().chain([&self.envelope, &self.system, &self.hardware]).flat_map(|within| &within.children)
+        {
+            // A section may have only a heading.
+            let has_content = element.children.iter().any(|child| child.name != "info");
+            let value = if has_content { "yes" } else { element.text() };
+            vm.check_settings([Setting { key: section_name(element), value }], &[&rules::SECTIONS]);
+        }
+        vm.check_settings(self.system.child("machine").settings(), &[&rules::VIRTUALBOX]);
+
+        let has_properties = |within: &Element| {
+            within
+                .children
+                .iter()
+                .any(|child| section_name(child) == "productsection" && child.child("property").exists())
+        };
+        if has_properties(self.system) || collections.into_iter().any(has_properties) {
+            vm.skip("the vApp properties; an appliance that is configured through them starts with its defaults");
+        }
+
+        for item in &self.items {
+            // Xen gives every device a limit, which has no effect.
+            let is_from_xen = !item.get("mappingbehavior").is_empty();
+            let children = item.children().filter(|child| child.name != "limit" || !is_from_xen);
+            let settings = children.map(|child| Setting { key: format!("item/{}", child.name), value: child.text() });
+            vm.check_settings(settings, &[&rules::ITEM]);
+            vm.check_settings(item.configs().map(|(key, value)| Setting { key, value }), &[&rules::VMWARE_CONFIG]);
+        }
+    }
 }
 
 /// A quantity with a unit such as `byte * 2^20` or `MegaBytes`.
@@ -151,115 +227,4 @@ fn bytes(setting: &'static str, quantity: &str, unit: &str, default: u64) -> Res
     };
     let factor = factor.ok_or_else(|| DescriptionError::value("unit", unit))?;
     number::<u64>(setting, quantity)?.checked_mul(factor).ok_or_else(|| DescriptionError::value(setting, quantity))
-}
-
-/// Adds the disks in the order of their controllers. The `only` VM also gets those that no device refers to.
-fn add_disks(
-    vm: &mut SourceVm,
-    envelope: &Element,
-    system: &Element,
-    items: &[&Element],
-    only: bool,
-) -> Result<(), DescriptionError> {
-    let files: Vec<_> = envelope.child("references").all("file").collect();
-    let mut declared: Vec<_> = sections(envelope, "disksection").into_iter().flat_map(|it| it.all("disk")).collect();
-    if declared.len() > DEVICES_MAX {
-        return Err(DescriptionError::TooManyDevices);
-    }
-    let by_id: BTreeMap<&str, &Element> = items.iter().map(|item| (item.child("instanceid").text(), *item)).collect();
-    let boot = system
-        .named("bootordersection")
-        .into_iter()
-        .find(|it| it.attribute("type") == "disk")
-        .map(|it| it.attribute("instanceid"));
-    let mut attached: Vec<_> = items.iter().copied().filter(|item| DISKS.contains(&resource_type(item))).collect();
-    let controller = |item: &Element| by_id.get(item.child("parent").text()).copied();
-    attached.sort_by_key(|item| {
-        let address = |of: &Element, name| of.child(name).text().parse::<u32>().unwrap_or_default();
-        let boots = boot == Some(item.child("instanceid").text()) || address(item, "bootorder") == 1;
-        (
-            !boots,
-            controller(item).map(|it| (resource_type(it), address(it, "address"))),
-            address(item, "addressonparent"),
-        )
-    });
-    let file_of = |reference: &str| {
-        let file = files.iter().find(|file| file.attribute("id") == reference || file.attribute("href") == reference);
-        file.map(|file| DiskContent::File(file.attribute("href").to_owned()))
-            .ok_or_else(|| DescriptionError::DanglingReference(reference.to_owned()))
-    };
-    let describe = |disk: &Element, is_virtio: bool| {
-        let size = bytes("disk capacity", disk.attribute("capacity"), disk.attribute("capacityallocationunits"), 1);
-        let (content, size) = match disk.attribute("fileref") {
-            "" => (DiskContent::Blank, Some(size?)),
-            file => (file_of(file)?, size.ok()),
-        };
-        if !disk.attribute("parentref").is_empty()
-            && !disk.attribute("format").contains("qcow")
-            && disk.attribute("volume-format").is_empty()
-        {
-            let content = DiskContent::Unavailable("it holds only the changes to another disk".to_owned());
-            return Ok(SourceDisk { slot: disk.attribute("diskid").to_owned(), content, ..SourceDisk::default() });
-        }
-        let virtio = is_virtio || disk.attribute("disk-interface").eq_ignore_ascii_case("virtio");
-        let bus = if virtio { DiskBus::Virtio } else { DiskBus::Emulated };
-        Ok(SourceDisk { slot: disk.attribute("diskid").to_owned(), content, size, bus, ..SourceDisk::default() })
-    };
-    let resource = |item: &Element| item.child("hostresource").text().rsplit('/').next().unwrap_or_default().to_owned();
-    for item in attached.into_iter().filter(|item| !resource(item).is_empty()) {
-        let (id, is_virtio) = (
-            resource(item),
-            controller(item).is_some_and(|it| it.child("resourcesubtype").text().eq_ignore_ascii_case("virtio")),
-        );
-        match declared.iter().position(|disk| disk.attribute("diskid") == id) {
-            Some(at) => vm.disks.push(describe(declared.remove(at), is_virtio)?),
-            // The same device may be listed for several deployment options.
-            None if vm.disks.iter().any(|disk| disk.slot == id) => {}
-            None => vm.disks.push(SourceDisk { content: file_of(&id)?, slot: id, ..SourceDisk::default() }),
-        }
-    }
-    let is_used = |id: &str| system.named("hostresource").iter().any(|it| it.text().rsplit('/').next() == Some(id));
-    let is_parent =
-        |id: &str| envelope.named("disk").iter().any(|it| it.attribute("parentref").rsplit('/').next() == Some(id));
-    for disk in declared
-        .into_iter()
-        .filter(|disk| only && !is_used(disk.attribute("diskid")) && !is_parent(disk.attribute("diskid")))
-    {
-        vm.disks.push(describe(disk, false)?);
-    }
-    // Some exporters list ISOs as disks.
-    let before = vm.disks.len();
-    vm.disks.retain(
-        |disk| !matches!(&disk.content, DiskContent::File(name) if name.to_ascii_lowercase().ends_with(".iso")),
-    );
-    if vm.disks.len() < before {
-        vm.skip("the ISO in its CD-ROM drive");
-    }
-    Ok(())
-}
-
-fn add_vendor_settings(vm: &mut SourceVm, system: &Element) {
-    for setting in system.find(&|it| it.name == "config" || it.name == "extraconfig") {
-        let value = setting.attribute("value");
-        match setting.attribute("key").to_ascii_lowercase().as_str() {
-            "firmware" => vm.uefi = value.eq_ignore_ascii_case("efi"),
-            "bootoptions.efisecurebootenabled" | "uefi.secureboot.enabled" => vm.secure_boot = is_true(value),
-            "uuid" | "uuid.bios" => vm.uuid = text::vmware_uuid(value),
-            _ => {}
-        }
-    }
-    let virtualbox = system.child("machine");
-    let hardware = virtualbox.child("hardware");
-    vm.uuid = vm.uuid.take().or_else(|| text::uuid(virtualbox.attribute("uuid")));
-    vm.uefi |= hardware.child("firmware").attribute("type").to_ascii_lowercase().starts_with("efi");
-    vm.tpm |= hardware.child("trustedplatformmodule").attribute("type").starts_with('v');
-    let adapters = hardware.child("network").all("adapter").filter(|adapter| is_true(adapter.attribute("enabled")));
-    for (nic, adapter) in vm.nics.iter_mut().zip(adapters) {
-        nic.mac = nic.mac.take().or_else(|| text::mac(adapter.attribute("macaddress")));
-        nic.virtio |= adapter.attribute("type") == "virtio";
-    }
-    // oVirt numbers its firmware: 2 is UEFI, and 3 adds Secure Boot.
-    let ovirt = system.child("biostype").text();
-    vm.uefi |= matches!(ovirt, "2" | "3");
-    vm.secure_boot = vm.uefi && (vm.secure_boot || ovirt == "3");
 }

@@ -1,28 +1,21 @@
 //! The VM configuration of Proxmox VE (`qm.conf`): lines of `key: value`, followed by sections for snapshots.
 
+mod rules;
+
 use std::collections::BTreeMap;
 
 use percent_encoding::percent_decode_str;
 
 use super::{
-    DescriptionError, DiskBus, DiskContent, SourceDisk, SourceNic, SourceVm, StorageVolume,
-    text::{self, number},
+    DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceNic, SourceVm, StorageVolume,
+    setting_rules::{NETWORK_BOOT, Setting},
+    text::{self, is_true, number},
 };
 
 /// The buses of disks, in the order of the guest's disks if there is no boot order.
 const BUSES: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
-/// The settings and devices that Pollux does not have, without their numbers.
-const UNSUPPORTED: [(&str, &str); 9] = [
-    ("hostpci", "a PCI passthrough device"),
-    ("usb", "USB devices"),
-    ("audio", "a sound card"),
-    ("parallel", "a parallel port"),
-    ("virtiofs", "shared folders"),
-    ("args", "custom QEMU arguments"),
-    ("hookscript", "a hook script"),
-    ("affinity", "CPU pinning and NUMA tuning"),
-    ("unused", "the disks that are not attached"),
-];
+/// A file with one of these keys, without its number, or with a disk is a VM's configuration.
+const TYPICAL_KEYS: [&str; 8] = ["memory", "ostype", "smbios", "scsihw", "bootdisk", "vmgenid", "cores", "sockets"];
 
 /// The lines of the current configuration.
 fn current(text: &str) -> impl Iterator<Item = &str> {
@@ -35,16 +28,36 @@ fn settings(text: &str) -> impl Iterator<Item = (String, &str)> {
 }
 
 pub(super) fn is_proxmox(text: &str) -> bool {
-    settings(text)
-        .any(|(key, _)| matches!(key.as_str(), "memory" | "ostype" | "smbios1" | "scsihw" | "bootdisk" | "vmgenid"))
+    settings(text).any(|(key, _)| TYPICAL_KEYS.contains(&without_index(&key)) || BUSES.contains(&without_index(&key)))
 }
 
-/// The value of `name` in `first,name=value,...`. The first value may have the name `default`, or none.
-fn option<'a>(value: &'a str, name: &str, default: &str) -> Option<&'a str> {
-    value.split(',').find_map(|part| {
-        let (key, value) = part.split_once('=').unwrap_or((default, part));
-        key.trim().eq_ignore_ascii_case(name).then_some(value.trim())
-    })
+fn without_index(key: &str) -> &str {
+    key.trim_end_matches(|letter: char| letter.is_ascii_digit())
+}
+
+/// The options of a setting: `first,name=value,...`, with names in lower case.
+struct Options<'a>(Vec<(String, &'a str)>);
+
+impl<'a> Options<'a> {
+    /// A value without a name has the name `default`.
+    fn parse(text: &'a str, default: &'a str) -> Self {
+        let parts = text.split(',').filter(|part| !part.trim().is_empty());
+        let pairs = parts.map(|part| part.split_once('=').unwrap_or((default, part)));
+        Self(pairs.map(|(name, value)| (name.trim().to_ascii_lowercase(), value.trim())).collect())
+    }
+
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| *value)
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        self.get(name).is_some_and(is_true)
+    }
+
+    fn check(&self, vm: &mut SourceVm, prefix: &str) {
+        let settings = self.0.iter().map(|(name, value)| Setting { key: format!("{prefix}.{name}"), value });
+        vm.check_settings(settings, &[&rules::RULES]);
+    }
 }
 
 pub(super) fn parse(text: &str) -> Result<SourceVm, DescriptionError> {
@@ -56,35 +69,63 @@ pub(super) fn parse(text: &str) -> Result<SourceVm, DescriptionError> {
     if get("arch") == "aarch64" {
         return Err(DescriptionError::NotX86("an ARM VM".to_owned()));
     }
-    let count = |key: &'static str| all.get(key).map(|count| number::<u32>(key, count)).transpose();
+
     let uefi = get("bios").eq_ignore_ascii_case("ovmf");
+    let windows = get("ostype").starts_with(['w', 'W']);
+    let memory = Options::parse(get("memory"), "current").get("current");
+    let smbios = Options::parse(get("smbios1"), "");
     let comments: Vec<_> =
         current(text).filter_map(|line| line.strip_prefix('#')).filter(|line| !line.starts_with("qmdump#")).collect();
     let notes = all.get("description").map_or_else(|| comments.join("\n"), |text| (*text).to_owned());
     let mut vm = SourceVm {
         name: get("name").to_owned(),
-        vcpus: Some(
-            count("vcpus")?.unwrap_or(count("sockets")?.unwrap_or(1).saturating_mul(count("cores")?.unwrap_or(1))),
-        ),
-        memory_mib: Some(
-            all.get("memory")
-                .and_then(|it| option(it, "current", "current"))
-                .map_or(Ok(512), |it| number("memory", it))?,
-        ),
+        vcpus: Some(vcpus(&all)?),
+        memory_mib: Some(memory.map_or(Ok(512), |mib| number("memory", mib))?),
         uefi,
-        secure_boot: uefi && option(get("efidisk0"), "pre-enrolled-keys", "file") == Some("1"),
+        secure_boot: uefi && Options::parse(get("efidisk0"), "file").is_on("pre-enrolled-keys"),
         tpm: all.contains_key("tpmstate0"),
-        windows: get("ostype").starts_with(['w', 'W']),
-        uuid: option(get("smbios1"), "uuid", "").and_then(text::uuid),
+        windows,
+        uuid: smbios.get("uuid").and_then(text::uuid),
         tags: get("tags").split([';', ',', ' ']).filter(|tag| !tag.is_empty()).map(str::to_owned).collect(),
         notes: percent_decode_str(&notes).decode_utf8_lossy().into_owned(),
         running_marker: "/run/qemu-server/{stem}.pid".to_owned(),
         ..SourceVm::default()
     };
-    let boot_order: Vec<_> = option(get("boot"), "order", "").unwrap_or(get("bootdisk")).split(';').collect();
-    let (mut disks, mut nics) = (BTreeMap::new(), BTreeMap::new());
-    for (key, value) in &all {
-        let kind = key.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    smbios.check(&mut vm, "smbios");
+    vm.note_clock(all.get("localtime").map_or(windows, |value| is_true(value)));
+    add_devices(&mut vm, &all)?;
+
+    for section in text.lines().filter_map(|line| line.trim().strip_prefix('[')) {
+        if section.eq_ignore_ascii_case("pending]") {
+            vm.skip("its pending changes");
+        } else if !section.starts_with("special:") {
+            vm.skip("its snapshots");
+        }
+    }
+    Ok(vm)
+}
+
+fn vcpus(all: &BTreeMap<String, &str>) -> Result<u32, DescriptionError> {
+    let count = |key: &'static str| all.get(key).map(|count| number::<u32>(key, count)).transpose();
+    // `smp` is the old name of `sockets`.
+    let sockets = count("sockets")?.or(count("smp")?).unwrap_or(1);
+    let cores = count("cores")?.unwrap_or(1);
+    Ok(count("vcpus")?.filter(|vcpus| *vcpus > 0).unwrap_or(sockets.saturating_mul(cores)))
+}
+
+/// Adds the disks and NICs, and checks all other settings.
+fn add_devices(vm: &mut SourceVm, all: &BTreeMap<String, &str>) -> Result<(), DescriptionError> {
+    let get = |key: &str| all.get(key).copied().unwrap_or_default();
+    let boot = Options::parse(get("boot"), "legacy");
+    let boot_order: Vec<_> = boot.get("order").unwrap_or(get("bootdisk")).split(';').collect();
+    if boot.get("order").or(boot.get("legacy")).is_some_and(|order| order.starts_with('n')) {
+        vm.skip(NETWORK_BOOT);
+    }
+
+    let mut disks = BTreeMap::new();
+    let mut nics = BTreeMap::new();
+    for (key, value) in all {
+        let kind = without_index(key);
         let index = key[kind.len()..].parse::<u32>().ok();
         if let Some(position) = BUSES.iter().position(|bus| *bus == kind).zip(index) {
             let bus = match kind {
@@ -93,29 +134,37 @@ pub(super) fn parse(text: &str) -> Result<SourceVm, DescriptionError> {
                 _ => DiskBus::Emulated,
             };
             let rank = boot_order.iter().position(|device| device == key).unwrap_or(usize::MAX);
-            disks.extend(disk(&mut vm, key, value, bus).map(|disk| ((rank, position), disk)));
+            disks.extend(disk(vm, key, value, bus).map(|disk| ((rank, position), disk)));
         } else if let Some(index) = index.filter(|_| kind == "net") {
-            nics.insert(index, nic(&mut vm, value)?);
-        } else if let Some((_, what)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) {
-            vm.skip(*what);
+            nics.insert(index, nic(vm, value)?);
+        } else if key != "smbios1" {
+            vm.check_settings([Setting { key: key.clone(), value }], &[&rules::RULES]);
         }
     }
-    if all.contains_key("parent") {
-        vm.skip("its snapshots");
-    }
-    Ok(SourceVm { disks: disks.into_values().collect(), nics: nics.into_values().collect(), ..vm })
+    vm.disks = disks.into_values().collect();
+    vm.nics = nics.into_values().collect();
+    Ok(())
 }
 
 fn disk(vm: &mut SourceVm, slot: &str, value: &str, bus: DiskBus) -> Option<SourceDisk> {
-    let get = |name| option(value, name, "file");
-    let volume = get("file").or(get("volume")).filter(|volume| !matches!(*volume, "none" | "cdrom"))?;
-    if volume.contains("-cloudinit") {
+    let options = Options::parse(value, "file");
+    let volume = options.get("file").or(options.get("volume")).filter(|volume| !matches!(*volume, "none" | "cdrom"))?;
+    let name = volume.trim_end_matches(".qcow2").trim_end_matches(".raw").trim_end_matches(".vmdk");
+    if name.ends_with("-cloudinit") || name.ends_with(":cloudinit") {
         vm.skip("its cloud-init drive; disable cloud-init in the guest, or it may reset its network");
         return None;
     }
-    if get("media") == Some("cdrom") {
+    if options.get("media") == Some("cdrom") {
         vm.skip(format!("the ISO {volume}"));
         return None;
+    }
+
+    options.check(vm, "disk");
+    if options.is_on("ro") {
+        vm.skip_disk_trait(slot, DiskTrait::ReadOnly);
+    }
+    if options.is_on("snapshot") {
+        vm.skip_disk_trait(slot, DiskTrait::Nonpersistent);
     }
     let content = match volume.split_once(':').filter(|_| !volume.starts_with('/')) {
         Some((storage, name)) => {
@@ -123,37 +172,33 @@ fn disk(vm: &mut SourceVm, slot: &str, value: &str, bus: DiskBus) -> Option<Sour
         }
         None => DiskContent::File(volume.to_owned()),
     };
-    let is_raw =
-        get("format").map_or(!volume.ends_with(".qcow2") && !volume.ends_with(".vmdk"), |format| format == "raw");
-    Some(SourceDisk {
-        slot: slot.to_owned(),
-        content,
-        size: None,
-        is_raw,
-        bus,
-        serial: get("serial").map(str::to_owned),
-    })
+    let has_format_extension = volume.ends_with(".qcow2") || volume.ends_with(".vmdk");
+    let is_raw = options.get("format").map_or(!has_format_extension, |format| format == "raw");
+    let serial = options.get("serial").map(|serial| percent_decode_str(serial).decode_utf8_lossy().into_owned());
+    Some(SourceDisk { slot: slot.to_owned(), content, is_raw, bus, serial, ..SourceDisk::default() })
 }
 
 /// Parses `virtio=BC:24:11:00:00:01,bridge=vmbr0,tag=20`.
 fn nic(vm: &mut SourceVm, value: &str) -> Result<SourceNic, DescriptionError> {
-    let get = |name| option(value, name, "model");
-    if get("firewall") == Some("1") {
-        vm.skip("the firewall rules");
-    }
-    let network = get("bridge").unwrap_or("user").to_owned();
-    vm.note_disconnected(get("link_down") == Some("1"), &network);
+    let mut options = Options::parse(value, "model");
+    let virtio = options.get("virtio").is_some() || options.get("model") == Some("virtio");
+    // The name of the option with the address is usually the model.
+    let mac = options.0.iter_mut().filter(|(_, value)| value.contains(':')).find_map(|(name, value)| {
+        let mac = text::mac(value)?;
+        "macaddr".clone_into(name);
+        Some(mac)
+    });
+    options.check(vm, "net");
+
+    let network = options.get("bridge").unwrap_or("user").to_owned();
+    vm.note_disconnected(options.is_on("link_down"), &network);
     Ok(SourceNic {
         network,
-        mac: value
-            .split(',')
-            .filter_map(|part| part.split_once('='))
-            .filter(|(_, it)| it.contains(':'))
-            .find_map(|(_, it)| text::mac(it)),
-        vlan: get("tag").map(|tag| number("VLAN", tag)).transpose()?,
-        trunk: get("trunks").map(|ids| ids.replace(';', ",")),
+        mac,
+        vlan: options.get("tag").map(|tag| number("VLAN", tag)).transpose()?,
+        trunk: options.get("trunks").map(|ids| ids.replace(';', ",")),
         // 1 stands for that of the bridge.
-        mtu: get("mtu").and_then(|mtu| mtu.parse().ok()).filter(|mtu| *mtu > 1),
-        virtio: get("virtio").is_some() || get("model") == Some("virtio"),
+        mtu: options.get("mtu").and_then(|mtu| mtu.parse().ok()).filter(|mtu| *mtu > 1),
+        virtio,
     })
 }

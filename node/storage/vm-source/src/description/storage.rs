@@ -51,13 +51,15 @@ fn proxmox_path(StorageVolume { storage, name, .. }: &StorageVolume, text: &str)
     // A linked clone is `BASE/CLONE`, or in a directory `ID/BASE/ID/CLONE`.
     let last = |count: usize| name.rmatch_indices('/').nth(count - 1).map_or(name.as_str(), |(at, _)| &name[at + 1..]);
     let directory = get("path").map_or_else(|| format!("/mnt/pve/{storage}"), str::to_owned);
+    let mut content_dirs = get("content-dirs").unwrap_or_default().split(',');
+    let images = content_dirs.find_map(|entry| entry.trim().strip_prefix("images=")).unwrap_or("images");
     match (kind, get("vgname"), get("pool")) {
         ("lvm" | "lvmthin", Some(group), _) => Ok(format!("/dev/{group}/{}", last(1))),
         ("zfspool", _, Some(pool)) => Ok(format!("/dev/zvol/{pool}/{}", last(1))),
         ("btrfs", ..) if name.ends_with(".raw") => {
-            Ok(format!("{directory}/images/{}/disk.raw", last(2).trim_end_matches(".raw")))
+            Ok(format!("{directory}/{images}/{}/disk.raw", last(2).trim_end_matches(".raw")))
         }
-        ("dir" | "nfs" | "cifs" | "glusterfs" | "btrfs", ..) => Ok(format!("{directory}/images/{}", last(2))),
+        ("dir" | "nfs" | "cifs" | "glusterfs" | "btrfs", ..) => Ok(format!("{directory}/{images}/{}", last(2))),
         _ => Err(StorageError::Unsupported(kind.to_owned())),
     }
 }

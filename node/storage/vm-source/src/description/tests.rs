@@ -1,5 +1,8 @@
 //! One VM in all formats, as people and tools save them.
 
+mod losses;
+mod readings;
+
 use super::*;
 
 const OVF: &str = include_str!("../../../../../tests/fixtures/vms/web.ovf");
@@ -12,6 +15,28 @@ fn read(bytes: impl AsRef<[u8]>) -> SourceVm {
     parse(bytes.as_ref(), None).unwrap().unwrap()
 }
 
+/// The OVF with more elements in its hardware section.
+fn ovf_with(elements: &str) -> String {
+    OVF.replace("</VirtualHardwareSection>", &format!("{elements}</VirtualHardwareSection>"))
+}
+
+fn ovf_item(kind: u32, settings: &str) -> String {
+    format!("<Item><ResourceType>{kind}</ResourceType>{settings}</Item>")
+}
+
+fn vmx_with(lines: &str) -> String {
+    format!("{VMX}{lines}\n")
+}
+
+/// The domain with more elements in the first element of this name.
+fn libvirt_with(within: &str, elements: &str) -> String {
+    LIBVIRT.replacen(&format!("</{within}>"), &format!("{elements}</{within}>"), 1)
+}
+
+fn proxmox_with(lines: &str) -> String {
+    PROXMOX.replace("cores:", &format!("{lines}\ncores:"))
+}
+
 #[test]
 fn all_formats_describe_the_same_vm() {
     for (text, virtio) in [(OVF, false), (VMX, false), (LIBVIRT, true), (PROXMOX, true)] {
@@ -21,7 +46,9 @@ fn all_formats_describe_the_same_vm() {
             ("Web", "Zoë & Co.", Some(2), Some(512)),
             "{text}"
         );
-        assert!(vm.uefi && !vm.secure_boot && !vm.windows && vm.unsupported == ["USB devices"], "{vm:?}");
+        assert!(vm.uefi && !vm.secure_boot && !vm.windows && vm.unsupported[0] == "USB devices", "{vm:?}");
+        assert_eq!(vm.unsupported[1..].join(""), if text == PROXMOX { "its snapshots" } else { "" });
+        assert_eq!(vm.unknown_settings, BTreeSet::new());
         assert_eq!((vm.nics[0].mac.as_deref(), vm.nics[0].virtio), (Some("00:50:56:ab:cd:ef"), virtio));
         let disks: Vec<_> =
             vm.disks.iter().map(|disk| format!("{:?}", disk.content).replace("disk-", "disk")).collect();
@@ -79,6 +106,10 @@ fn volumes_are_found_in_the_storage_configuration() {
     };
     let paths: Vec<_> = read(PROXMOX).disks.iter().map(path).collect();
     assert_eq!(paths, ["/var/lib/vz/images/101/vm-101-disk-1.qcow2", "/dev/pve/vm-101-disk-2"]);
+
+    let volume = StorageVolume { is_proxmox: true, storage: "nas".into(), name: "101/a.qcow2".into() };
+    let moved = b"nfs: nas\n\tpath /mnt/nas\n\tcontent-dirs iso=isos,images=vm/disks\n";
+    assert_eq!(storage::path_of(&volume, moved).unwrap(), "/mnt/nas/vm/disks/101/a.qcow2");
 }
 
 #[test]

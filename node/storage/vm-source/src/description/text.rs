@@ -2,29 +2,21 @@
 
 use std::str::FromStr;
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{UTF_16BE, UTF_16LE};
+use pollux_image::decode_declared;
 
 use super::DescriptionError;
 
 /// Decodes a file, with `\n` for each line end. `None`: it is not text.
 pub(super) fn decode(bytes: &[u8]) -> Option<String> {
-    let encoding = match bytes {
-        [1..=255, 0, 1..=255, 0, ..] => UTF_16LE,
-        [0, 1..=255, 0, 1..=255, ..] => UTF_16BE,
-        // An editor that converts to UTF-8 leaves the declaration as it is.
-        _ if str::from_utf8(bytes).is_ok() => UTF_8,
-        _ => declared_encoding(bytes).filter(|it| it.is_ascii_compatible() && *it != UTF_8).unwrap_or(WINDOWS_1252),
+    let text = match bytes {
+        [1..=255, 0, 1..=255, 0, ..] => UTF_16LE.decode(bytes).0.into_owned(),
+        [0, 1..=255, 0, 1..=255, ..] => UTF_16BE.decode(bytes).0.into_owned(),
+        _ => decode_declared(bytes),
     };
-    // A byte order mark takes precedence. Some exporters pad the descriptor with zeros.
-    let text = encoding.decode(bytes).0;
+    // Some exporters pad the descriptor with zeros.
     let text = text.trim_end_matches('\0');
     (!text.contains('\0')).then(|| text.replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-/// The encoding in an XML declaration, or in the `.encoding` of a VMX file.
-fn declared_encoding(bytes: &[u8]) -> Option<&'static Encoding> {
-    let head = String::from_utf8_lossy(&bytes[..bytes.len().min(256)]).to_ascii_lowercase();
-    Encoding::for_label(head.split_once("encoding")?.1.split(['"', '\'']).nth(1)?.as_bytes())
 }
 
 pub(super) fn is_true(value: &str) -> bool {
@@ -58,11 +50,25 @@ pub(super) fn uuid(text: &str) -> Option<String> {
     hex_bytes(text).map(format_uuid)
 }
 
-/// VMware writes a UUID as it lies in the SMBIOS table, where the first three fields are little-endian.
-pub(super) fn vmware_uuid(text: &str) -> Option<String> {
-    let mut bytes: [u8; 16] = hex_bytes(text)?;
-    [0..4, 4..6, 6..8].into_iter().for_each(|field| bytes[field].reverse());
-    Some(format_uuid(bytes))
+/// The settings that decide which version of SMBIOS a VMware guest sees.
+pub(super) struct VmwareFirmware<'a> {
+    pub(super) hardware_version: &'a str,
+    /// The value of `acpi.smbiosVersion2.7`.
+    pub(super) smbios_2_7: &'a str,
+}
+
+impl VmwareFirmware<'_> {
+    /// The UUID as the guest displays it. VMware writes the bytes as they lie in the SMBIOS table. Windows always reads
+    /// the first three fields as little-endian, and other systems from SMBIOS 2.6 on, which came with hardware version 13.
+    pub(super) fn guest_uuid(&self, text: &str, windows: bool) -> Option<String> {
+        let is_old_hardware = self.hardware_version.trim().parse().is_ok_and(|version: u32| version < 13);
+        let is_new_smbios = if self.smbios_2_7.is_empty() { !is_old_hardware } else { is_true(self.smbios_2_7) };
+        let mut bytes: [u8; 16] = hex_bytes(text)?;
+        if windows || is_new_smbios {
+            [0..4, 4..6, 6..8].into_iter().for_each(|field| bytes[field].reverse());
+        }
+        Some(format_uuid(bytes))
+    }
 }
 
 fn format_uuid(bytes: [u8; 16]) -> String {

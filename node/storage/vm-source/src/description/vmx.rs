@@ -1,24 +1,40 @@
 //! VMware's VMX files: lines of `key = "value"`.
 
+pub(super) mod rules;
+
 use std::collections::BTreeMap;
 
 use super::{
-    DescriptionError, DiskContent, SourceDisk, SourceNic, SourceVm,
+    DescriptionError, DiskContent, DiskTrait, SourceDisk, SourceNic, SourceVm,
+    setting_rules::{NETWORK_BOOT, Setting},
     text::{self, is_true, number},
 };
 
 /// The buses of disks, in the order in which VMware's firmware tries them.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
-/// The prefixes of devices that Pollux does not have.
-const UNSUPPORTED: [(&str, &str); 7] = [
-    ("floppy", "a floppy drive"),
-    ("serial", "a serial port"),
-    ("parallel", "a parallel port"),
-    ("usb", "USB devices"),
-    ("sound", "a sound card"),
-    ("pcipassthru", "a PCI passthrough device"),
-    ("sharedfolder", "shared folders"),
-];
+
+/// The settings of a file, with keys in lower case.
+struct Vmx(BTreeMap<String, String>);
+
+impl Vmx {
+    /// Empty if the setting is missing.
+    fn get(&self, key: &str) -> &str {
+        self.0.get(key).map_or("", String::as_str)
+    }
+
+    fn of(&self, device: &str, setting: &str) -> &str {
+        self.get(&format!("{device}.{setting}"))
+    }
+
+    fn devices(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, value)| is_true(value)).filter_map(|(key, _)| key.strip_suffix(".present"))
+    }
+
+    /// VMware keeps the settings of a device that was removed.
+    fn is_removed(&self, device: &str) -> bool {
+        self.of(device, "present").eq_ignore_ascii_case("false")
+    }
+}
 
 fn settings(text: &str) -> impl Iterator<Item = (String, &str)> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
@@ -37,8 +53,8 @@ pub(super) fn is_vmx(text: &str) -> bool {
 
 /// Undoes the escapes `|22` and `|0A`.
 fn unescape(value: &str) -> String {
-    let (mut bytes, mut parts) = (Vec::new(), value.split('|'));
-    bytes.extend(parts.next().unwrap_or_default().bytes());
+    let mut parts = value.split('|');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
         match part.split_at_checked(2).and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest))) {
             Some((byte, rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
@@ -55,69 +71,114 @@ fn disk_position(device: &str) -> Option<(usize, u32, u32)> {
     Some((bus, controller.parse().ok()?, unit.parse().ok()?))
 }
 
+/// A setting as the [`rules`] name it.
+pub(super) fn setting<'a>(key: &str, value: &'a str) -> Setting<'a> {
+    let parts: Vec<_> = key.split('.').map(|part| if disk_position(part).is_some() { "disk" } else { part }).collect();
+    Setting { key: parts.join("."), value }
+}
+
 pub(super) fn parse(text: &str) -> Result<SourceVm, DescriptionError> {
-    let all: BTreeMap<String, String> = settings(text).map(|(key, value)| (key, unescape(value))).collect();
-    let get = |key: &str| all.get(key).map_or("", String::as_str);
-    if all.contains_key("encryption.keysafe") && !all.contains_key("memsize") {
+    let vmx = Vmx(settings(text).map(|(key, value)| (key, unescape(value))).collect());
+    if vmx.0.contains_key("encryption.keysafe") && !vmx.0.contains_key("memsize") {
         return Err(DescriptionError::Encrypted);
     }
-    if get("guestos").starts_with("arm-") {
+    if vmx.get("guestos").starts_with("arm-") {
         return Err(DescriptionError::NotX86("an ARM VM".to_owned()));
     }
-    let uefi = get("firmware").eq_ignore_ascii_case("efi");
+
+    let uefi = vmx.get("firmware").eq_ignore_ascii_case("efi");
+    let windows = text::is_windows(vmx.get("guestos"));
+    let firmware = text::VmwareFirmware {
+        hardware_version: vmx.get("virtualhw.version"),
+        smbios_2_7: vmx.get("acpi.smbiosversion2.7"),
+    };
     let mut vm = SourceVm {
-        name: get("displayname").to_owned(),
-        vcpus: Some(all.get("numvcpus").map_or(Ok(1), |count| number("numvcpus", count))?),
-        memory_mib: all.get("memsize").map(|mib| number("memsize", mib)).transpose()?,
+        name: vmx.get("displayname").to_owned(),
+        vcpus: Some(vmx.0.get("numvcpus").map_or(Ok(1), |count| number("numvcpus", count))?),
+        memory_mib: vmx.0.get("memsize").map(|mib| number("memsize", mib)).transpose()?,
         uefi,
-        secure_boot: uefi && is_true(get("uefi.secureboot.enabled")),
-        tpm: is_true(get("vtpm.present")),
-        windows: text::is_windows(get("guestos")),
-        uuid: text::vmware_uuid(get("uuid.bios")),
-        notes: get("annotation").to_owned(),
+        secure_boot: uefi && is_true(vmx.get("uefi.secureboot.enabled")),
+        tpm: is_true(vmx.get("vtpm.present")) || vmx.get("managedvm.autoaddvtpm").eq_ignore_ascii_case("software"),
+        windows,
+        uuid: firmware.guest_uuid(vmx.get("uuid.bios"), windows),
+        notes: vmx.get("annotation").to_owned(),
         running_marker: "{file}.lck".to_owned(),
         ..SourceVm::default()
     };
-    if !get("checkpoint.vmstate").is_empty() {
-        vm.skip("the memory of the suspended guest, which boots as after a power cut");
-    }
-    let (mut disks, mut nics) = (BTreeMap::new(), BTreeMap::new());
-    let first = get("bios.hddorder").split(',').next().unwrap_or_default().trim();
-    for device in all.iter().filter(|(_, value)| is_true(value)).filter_map(|(key, _)| key.strip_suffix(".present")) {
-        let of = |setting: &str| get(&format!("{device}.{setting}"));
+
+    let boot_disk = vmx.get("bios.hddorder").split(',').next().unwrap_or_default().trim();
+    let mut disks = BTreeMap::new();
+    let mut nics = BTreeMap::new();
+    for device in vmx.devices() {
         if let Some(position) = disk_position(device) {
-            let (kind, file) = (of("devicetype").to_ascii_lowercase(), of("filename"));
-            if kind.contains("cdrom") || file.to_ascii_lowercase().ends_with(".iso") {
-                if kind == "cdrom-image" && !file.is_empty() && file != "emptyBackingString" {
-                    vm.skip(format!("the ISO {file}"));
-                }
-            } else if kind.contains("passthru") {
-                vm.skip("a SCSI passthrough device");
-            } else if !file.is_empty() {
-                if of("sharing") == "multi-writer" {
-                    vm.skip(format!("the sharing of {device} with other VMs"));
-                }
-                let disk = SourceDisk {
-                    slot: device.to_owned(),
-                    content: DiskContent::File(file.to_owned()),
-                    ..SourceDisk::default()
-                };
-                disks.insert((!first.eq_ignore_ascii_case(device), position), disk);
-            }
+            let rank = (!boot_disk.eq_ignore_ascii_case(device), position);
+            disks.extend(disk(&mut vm, &vmx, device).map(|disk| (rank, disk)));
         } else if let Some(index) = device.strip_prefix("ethernet").and_then(|index| index.parse::<u32>().ok()) {
-            let names = ["networkname", "dvs.portgroupid", "opaquenetwork.id", "vnet", "connectiontype"].map(of);
-            let network = names.into_iter().find(|name| !name.is_empty()).unwrap_or("bridged").to_owned();
-            let order = if of("addresstype") == "static" {
-                ["address", "generatedaddress"]
-            } else {
-                ["generatedaddress", "address"]
-            };
-            let mac = order.into_iter().find_map(|setting| text::mac(of(setting)));
-            vm.note_disconnected(of("startconnected").eq_ignore_ascii_case("false"), &network);
-            nics.insert(index, SourceNic { network, mac, ..SourceNic::default() });
-        } else if let Some((_, what)) = UNSUPPORTED.iter().find(|(prefix, _)| device.starts_with(prefix)) {
-            vm.skip(*what);
+            nics.insert(index, nic(&mut vm, &vmx, device));
         }
     }
-    Ok(SourceVm { disks: disks.into_values().collect(), nics: nics.into_values().collect(), ..vm })
+    vm.disks = disks.into_values().collect();
+    vm.nics = nics.into_values().collect();
+
+    if vmx.get("bios.bootorder").to_ascii_lowercase().starts_with("ethernet") {
+        vm.skip(NETWORK_BOOT);
+    }
+    let in_use = vmx.0.iter().filter(|(key, _)| !vmx.is_removed(key.split('.').next().unwrap_or_default()));
+    vm.check_settings(in_use.map(|(key, value)| setting(key, value)), &[&rules::PARSED, &rules::OTHERS]);
+    Ok(vm)
+}
+
+/// `None`: the device is not a disk.
+fn disk(vm: &mut SourceVm, vmx: &Vmx, device: &str) -> Option<SourceDisk> {
+    let kind = vmx.of(device, "devicetype").to_ascii_lowercase();
+    let file = vmx.of(device, "filename");
+    let is_iso = file.to_ascii_lowercase().ends_with(".iso");
+    if kind.contains("cdrom") || is_iso {
+        if is_iso || (kind == "cdrom-image" && !file.is_empty() && file != "emptyBackingString") {
+            vm.skip(format!("the ISO {file}"));
+        }
+        return None;
+    }
+    if kind.contains("passthru") {
+        vm.skip("a SCSI passthrough device");
+        return None;
+    }
+    if file.is_empty() {
+        vm.skip(format!("the device {device}, which has no file"));
+        return None;
+    }
+    let controller = device.split(':').next().unwrap_or_default();
+    if vmx.is_removed(controller) {
+        vm.skip(format!("the disk {file}, whose controller was removed"));
+        return None;
+    }
+
+    let is_on = |value: &str| !value.is_empty() && !value.eq_ignore_ascii_case("none");
+    if is_on(vmx.of(device, "sharing")) || is_on(vmx.of(controller, "sharedbus")) {
+        vm.skip_disk_trait(device, DiskTrait::Shared);
+    }
+    if vmx.of(device, "mode").to_ascii_lowercase().contains("nonpersistent") {
+        vm.skip_disk_trait(device, DiskTrait::Nonpersistent);
+    }
+    Some(SourceDisk { slot: device.to_owned(), content: DiskContent::File(file.to_owned()), ..SourceDisk::default() })
+}
+
+fn nic(vm: &mut SourceVm, vmx: &Vmx, device: &str) -> SourceNic {
+    let of = |setting| vmx.of(device, setting);
+    let names = ["networkname", "dvs.portgroupid", "opaquenetwork.id", "vnet", "connectiontype"].map(of);
+    let network = names.into_iter().find(|name| !name.is_empty()).unwrap_or("bridged").to_owned();
+    vm.note_disconnected(of("startconnected").eq_ignore_ascii_case("false"), &network);
+
+    // Without a type, an address that someone has entered takes precedence.
+    let is_generated = ["generated", "vpx"].iter().any(|kind| of("addresstype").eq_ignore_ascii_case(kind));
+    let entered = text::mac(of("address"));
+    let generated = text::mac(of("generatedaddress"));
+    let (mac, other) = if is_generated { (generated, entered) } else { (entered, generated) };
+    if is_generated
+        && let (Some(mac), Some(other)) = (&mac, &other)
+        && mac != other
+    {
+        vm.skip(format!("the static MAC address {other}, because {device} is set to use its generated one"));
+    }
+    SourceNic { network, mac: mac.or(other), ..SourceNic::default() }
 }

@@ -7,7 +7,7 @@ use quick_xml::{
     events::{BytesStart, Event},
 };
 
-use super::DescriptionError;
+use super::{DescriptionError, setting_rules::Setting};
 
 /// Maximum nesting. VirtualBox nests its snapshots.
 const DEPTH_MAX: usize = 128;
@@ -68,6 +68,30 @@ impl Element {
 
     pub(super) fn named(&self, name: &str) -> Vec<&Self> {
         self.find(&|element| element.name == name)
+    }
+
+    /// Everything in the element, with keys such as `devices/disk@type`. An empty element has the value `yes`.
+    pub(super) fn settings(&self) -> Vec<Setting<'_>> {
+        let mut settings = Vec::new();
+        self.add_settings("", &mut settings);
+        settings
+    }
+
+    fn add_settings<'a>(&'a self, path: &str, settings: &mut Vec<Setting<'a>>) {
+        for (name, value) in &self.attributes {
+            settings.push(Setting { key: format!("{path}@{name}"), value: value.trim() });
+        }
+        if !self.text().is_empty() {
+            settings.push(Setting { key: path.to_owned(), value: self.text() });
+        } else if self.attributes.is_empty() && self.children.is_empty() && !path.is_empty() {
+            settings.push(Setting { key: path.to_owned(), value: "yes" });
+        }
+        for child in &self.children {
+            // Long names, deeply nested, would multiply the size of the description.
+            let path =
+                if path.is_empty() { format!("{:.64}", child.name) } else { format!("{path:.128}/{:.64}", child.name) };
+            child.add_settings(&path, settings);
+        }
     }
 }
 

@@ -19,6 +19,8 @@ use crate::{exit::CliError, vm::nic_arg};
 const VM_NAME_MAX: usize = NAME_MAX - "-firmware".len();
 /// The longest serial number of a disk.
 const SERIAL_MAX: usize = 20;
+/// The most unknown settings that a warning lists.
+const UNKNOWN_SETTINGS_MAX: usize = 200;
 const WINDOWS_ON_SATA: &str = "before you migrate it or use lockstep, run `powercfg /change disk-timeout-ac 0` in Windows: QEMU cannot move a SATA controller whose disks sleep";
 
 pub(super) struct Translated {
@@ -96,6 +98,12 @@ pub(super) fn translate(
         notes,
         ..VmSpecFile::default().into()
     };
+    if !old.unknown_settings.is_empty() {
+        let keys: Vec<_> = old.unknown_settings.iter().take(UNKNOWN_SETTINGS_MAX).map(String::as_str).collect();
+        let rest = old.unknown_settings.len() - keys.len();
+        let more = if rest > 0 { format!(", and {rest} more") } else { String::new() };
+        lost.push(format!("these settings, which Pollux does not know: {}{more}", keys.join(", ")));
+    }
     let mut warnings: Vec<_> = lost.into_iter().map(|what| format!("not carried over: {what}")).collect();
     for file in flags.disks.iter().filter_map(|(_, file)| file.as_ref()) {
         warnings.push(format!("make sure that no VM writes to {} during the import", file.display()));

@@ -1,0 +1,66 @@
+//! The settings of a libvirt domain: paths of elements below `domain`, and `@` before an attribute.
+
+use crate::description::setting_rules::*;
+
+pub(super) const RULES: Rules = Rules {
+    lost: &[
+        ("devices/hostdev*", "a PCI or USB passthrough device"),
+        ("devices/filesystem*", SHARED_FOLDERS),
+        ("devices/sound*", SOUND),
+        ("devices/redirdev*", USB),
+        ("devices/parallel*", PARALLEL_PORT),
+        ("devices/serial@type", SERIAL_PORT),
+        ("devices/watchdog@model", WATCHDOG),
+        ("devices/memory@model=nvdimm devices/memory@model=virtio-pmem", PERSISTENT_MEMORY),
+        ("devices/video/model/acceleration@accel#d devices/graphics/gl@enable", ACCELERATED_GRAPHICS),
+        ("devices/disk/iotune* devices/disk/throttlefilters* throttlegroups* blkiotune*", DISK_LIMITS),
+        ("devices/disk/wwn devices/disk/vendor devices/disk/product", DISK_IDENTITY),
+        ("devices/interface/bandwidth*", NIC_LIMITS),
+        ("cputune* numatune* vcpu@cpuset cpu/numa*", CPU_PINNING),
+        ("memtune*", RESOURCE_LIMITS),
+        ("memorybacking/hugepages*", HUGE_PAGES),
+        ("launchsecurity*", MEMORY_ENCRYPTION),
+        ("commandline* override*", QEMU_ARGUMENTS),
+        ("sysinfo* os/smbios@mode=host", SMBIOS_STRINGS),
+        ("devices/shmem*", "shared memory"),
+        ("devices/vsock*", "a vsock device"),
+        ("devices/smartcard*", "a smartcard reader"),
+        ("devices/iommu*", "an IOMMU"),
+        ("devices/input@type=passthrough devices/input@type=evdev", "the passthrough of an input device"),
+        ("devices/channel/target@name devices/channel/target@address", "a channel to a program on its host"),
+        ("devices/disk@device=lun", "the passthrough of SCSI commands"),
+        ("devices/disk/geometry*", "the geometry of a disk"),
+        ("devices/interface@type=hostdev", "the passthrough of an SR-IOV NIC"),
+        ("devices/interface/filterref*", "network filters"),
+        ("devices/interface/port@isolated", "the isolation of its NIC from other VMs"),
+        ("devices/interface/portforward*", "its forwarded ports"),
+        (
+            "os/kernel os/initrd os/cmdline os/shim bootloader* os/type=xen os/type=linux os/type=xenpvh",
+            "its direct kernel boot; the disk needs a boot loader, or use `pollux vm set --kernel`",
+        ),
+        ("os/acpi*", "its ACPI tables, to which a licence may be bound"),
+    ],
+    known: &[
+        // The parser handles these.
+        "@type devices os name uuid title description metadata* memory memory@* vcpu* os@firmware os/type os/type@* os/firmware*",
+        "os/loader* os/nvram* os/boot@* clock* devices/tpm* devices/memory* devices/disk@type devices/disk@device",
+        "devices/disk/source* devices/disk/target* devices/disk/driver* devices/disk/boot* devices/disk/serial",
+        "devices/disk/backingstore* devices/disk/auth* devices/disk/encryption* devices/disk/blockio*",
+        "devices/disk/readonly devices/disk/shareable devices/disk/transient* devices/interface@type",
+        "devices/interface/source* devices/interface/mac* devices/interface/model* devices/interface/vlan*",
+        "devices/interface/mtu* devices/interface/link* devices/interface/boot*",
+        // Pollux has its own. Every q35 machine has the watchdog of its chipset.
+        "currentmemory* maxmemory* genid features* cpu* pm* os/smbios* os/bootmenu* os/bios* devices/emulator",
+        "devices/controller* devices/input* devices/graphics* devices/video* devices/audio* devices/hub* devices/rng*",
+        "devices/memballoon* devices/panic* devices/console* devices/serial* devices/serial@type=pty devices/channel*",
+        "devices/redirfilter* devices/watchdog* devices/watchdog@model=itco",
+        "devices/channel/target@name=org.qemu.guest_agent.0 devices/channel/target@name=com.redhat.spice.0",
+        "devices/disk/address* devices/disk/alias* devices/disk/acpi* devices/disk@model devices/interface/address*",
+        "devices/interface/alias* devices/interface/acpi* devices/interface/rom* devices/interface/target*",
+        // The host's tuning and bookkeeping.
+        "@id on_* seclabel* resource* iothread* defaultiothread* memorybacking* devices/lease* devices/disk@snapshot",
+        "devices/interface/driver* devices/interface/backend* devices/interface/tune* devices/interface/coalesce*",
+        "devices/interface@trustguestrxfilters devices/interface/virtualport@type=openvswitch",
+        "devices/interface/virtualport/parameters@interfaceid",
+    ],
+};

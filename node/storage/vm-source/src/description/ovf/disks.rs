@@ -1,0 +1,185 @@
+//! The disks of an OVF. A device refers to a declaration in the `DiskSection`, and that to a file.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Ovf, bytes,
+    items::{Item, applies, kind},
+    sections,
+};
+use crate::description::{
+    DEVICES_MAX, DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceVm, text::is_true, xml::Element,
+};
+
+/// The last part of a reference such as `ovf:/disk/vmdisk1`.
+fn id_in(reference: &str) -> &str {
+    reference.rsplit('/').next().unwrap_or_default()
+}
+
+fn is_lun(declaration: &Element) -> bool {
+    !declaration.attribute("lun_id").is_empty()
+}
+
+impl Ovf<'_> {
+    /// Adds the boot disk, and then the others in the order of their controllers.
+    pub(super) fn add_disks(&self, vm: &mut SourceVm) -> Result<(), DescriptionError> {
+        let declared = self.envelope.find(&|element| {
+            matches!(element.name.as_str(), "disk" | "shareddisk") && !element.attribute("diskid").is_empty()
+        });
+        if declared.len() > 4 * DEVICES_MAX {
+            return Err(DescriptionError::TooManyDevices);
+        }
+        // virt-v2v has a device refer to the file.
+        let declaration = |id: &str| {
+            let by = |name| declared.iter().copied().find(|disk| !id.is_empty() && id_in(disk.attribute(name)) == id);
+            by("diskid").or_else(|| by("fileref"))
+        };
+
+        let mut attached = Vec::new();
+        for item in self.items.iter().filter(|item| kind::DISKS.contains(&item.kind())) {
+            // Older versions of XenCenter give the device the ID of its disk, or name that as its connection.
+            let xen_ids = [item.get("instanceid"), item.get("connection").split(',').next().unwrap_or_default()];
+            let id = match id_in(item.get("hostresource")) {
+                "" => xen_ids.into_iter().find(|id| declaration(id).is_some()),
+                id => Some(id),
+            };
+            match id {
+                Some(id) => attached.push((item, id, declaration(id))),
+                None => vm.skip("a disk that has neither a file nor a size"),
+            }
+        }
+        attached.sort_by_cached_key(|(item, _, disk)| {
+            let controller = self.controller(item).map(|controller| (controller.kind(), controller.number("address")));
+            (!self.boots_from(item, *disk), controller, item.number("addressonparent"))
+        });
+        for (item, id, declaration) in &attached {
+            let mut disk = match declaration {
+                Some(declaration) => self.declared_disk(vm, declaration)?,
+                None => SourceDisk { slot: (*id).to_owned(), content: self.file(id)?, ..SourceDisk::default() },
+            };
+            self.apply_device(vm, item, &mut disk);
+            vm.disks.push(disk);
+        }
+
+        // Another VM or deployment option may use a declaration, and a snapshot its parent.
+        let resources = self.envelope.named("hostresource").into_iter().map(Element::text);
+        let parents = declared.iter().map(|disk| disk.attribute("parentref"));
+        let used: BTreeSet<_> = resources
+            .chain(parents)
+            .map(id_in)
+            .chain(attached.iter().filter_map(|(.., disk)| Some((*disk)?.attribute("diskid"))))
+            .collect();
+        let unused = declared.iter().filter(|disk| self.is_only_system && !used.contains(disk.attribute("diskid")));
+        for declaration in unused {
+            // Some exporters leave the devices out, as oVirt does for a LUN.
+            if attached.is_empty() || is_lun(declaration) {
+                let disk = self.declared_disk(vm, declaration)?;
+                vm.disks.push(disk);
+            } else if let Ok(DiskContent::File(file)) = self.file(declaration.attribute("fileref")) {
+                vm.skip(format!("the disk {file}, which no device uses"));
+            }
+        }
+
+        // Some exporters list ISOs as disks.
+        let is_iso = |disk: &SourceDisk| matches!(&disk.content, DiskContent::File(name) if name.to_ascii_lowercase().ends_with(".iso"));
+        if vm.disks.iter().any(is_iso) {
+            vm.disks.retain(|disk| !is_iso(disk));
+            vm.skip(super::ISO);
+        }
+        Ok(())
+    }
+
+    fn controller(&self, item: &Item<'_>) -> Option<&Item<'_>> {
+        let parent = Some(item.get("parent")).filter(|parent| !parent.is_empty())?;
+        self.items.iter().find(|other| other.get("instanceid") == parent)
+    }
+
+    /// VMware has a section for the boot order, oVirt numbers its devices, and Xen marks the declaration.
+    fn boots_from(&self, item: &Item<'_>, declaration: Option<&Element>) -> bool {
+        let order = self.system.all("bootordersection").find(|section| section.attribute("type") == "disk");
+        order.is_some_and(|section| section.attribute("instanceid") == item.get("instanceid"))
+            || item.number("bootorder") == Some(1)
+            || declaration.is_some_and(|disk| is_true(disk.attribute("isbootable")) || is_true(disk.attribute("boot")))
+    }
+
+    fn file(&self, reference: &str) -> Result<DiskContent, DescriptionError> {
+        let mut files = self.envelope.child("references").all("file");
+        let file = files.find(|file| file.attribute("id") == reference || file.attribute("href") == reference);
+        file.map(|file| DiskContent::File(file.attribute("href").to_owned()))
+            .ok_or_else(|| DescriptionError::DanglingReference(reference.to_owned()))
+    }
+
+    fn declared_disk(&self, vm: &mut SourceVm, disk: &Element) -> Result<SourceDisk, DescriptionError> {
+        let slot = disk.attribute("diskid").to_owned();
+        if disk.name == "shareddisk" || is_true(disk.attribute("shareable")) {
+            vm.skip_disk_trait(&slot, DiskTrait::Shared);
+        }
+        if is_true(disk.attribute("read-only")) || is_true(disk.attribute("readonly")) {
+            vm.skip_disk_trait(&slot, DiskTrait::ReadOnly);
+        }
+
+        let capacity = self.resolve_property(disk.attribute("capacity"));
+        let size = bytes("disk capacity", capacity, disk.attribute("capacityallocationunits"), 1);
+        // A qcow2 file names its parent itself.
+        let finds_parent = disk.attribute("format").contains("qcow") || !disk.attribute("volume-format").is_empty();
+        let unavailable = |reason: &str| (DiskContent::Unavailable(reason.to_owned()), None);
+        let (content, size) = match disk.attribute("fileref") {
+            _ if is_lun(disk) => unavailable("it is a LUN of a storage array"),
+            _ if !disk.attribute("parentref").is_empty() && !finds_parent => {
+                unavailable("it holds only the changes to another disk")
+            }
+            "" => (DiskContent::Blank, Some(size?)),
+            file => (self.file(file)?, size.ok()),
+        };
+        let bus = match disk.attribute("disk-interface").to_ascii_lowercase().as_str() {
+            "virtio" => DiskBus::Virtio,
+            "virtio_scsi" => DiskBus::VirtioScsi,
+            _ => DiskBus::Emulated,
+        };
+        Ok(SourceDisk { slot, content, size, bus, ..SourceDisk::default() })
+    }
+
+    /// The default value of the property in `${key}`, or else the text itself.
+    fn resolve_property<'a>(&'a self, text: &'a str) -> &'a str {
+        let Some(key) = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) else { return text };
+        for section in [self.system, self.envelope].into_iter().flat_map(|within| sections(within, "productsection")) {
+            for property in section.all("property") {
+                let parts = [section.attribute("class"), property.attribute("key"), section.attribute("instance")];
+                let full_key: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+                if property.attribute("key") == key || full_key.join(".") == key {
+                    let of_option = property.all("value").filter(|value| applies(value, self.option)).last();
+                    return of_option.unwrap_or(property).attribute("value");
+                }
+            }
+        }
+        text
+    }
+
+    /// Applies the settings of a disk's device and controller.
+    fn apply_device(&self, vm: &mut SourceVm, item: &Item<'_>, disk: &mut SourceDisk) {
+        let controller = self.controller(item);
+        match controller.map(Item::subtype).unwrap_or_default().as_str() {
+            "virtio" => disk.bus = DiskBus::Virtio,
+            "virtioscsi" | "virtio-scsi" => disk.bus = DiskBus::VirtioScsi,
+            _ => {}
+        }
+
+        let shared_bus = controller.map(|controller| controller.config("sharedbus")).unwrap_or_default();
+        let is_shared = item.config("backing.sharing").contains("multiwriter")
+            || shared_bus.starts_with("physical")
+            || shared_bus.starts_with("virtual");
+        let is_read_only = item.is("isreadonly", "true")
+            || is_true(&item.config("guestreadonly"))
+            || item.get("connection").split(',').any(|option| option.eq_ignore_ascii_case("mode=r"));
+        let traits = [
+            (is_shared, DiskTrait::Shared),
+            (is_read_only, DiskTrait::ReadOnly),
+            (item.config("backing.diskmode").contains("nonpersistent"), DiskTrait::Nonpersistent),
+            (item.config("virtualdiskformat") == "native_4k", DiskTrait::LargeSectors),
+            (item.is("isplugged", "false"), DiskTrait::Unplugged),
+        ];
+        for (_, disk_trait) in traits.into_iter().filter(|(applies, _)| *applies) {
+            vm.skip_disk_trait(&disk.slot, disk_trait);
+        }
+    }
+}
