@@ -108,7 +108,7 @@ impl DaemonApiService {
         Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection, result })
     }
 
-    /// What the VM will wait for: prerequisites that its node lacks now, and the end of a shutdown. `None`: it should not
+    /// The blockers of the VM's start: prerequisites that its node lacks now, and a shutdown. `None`: it should not
     /// start, and may be meant for a future host. Rejects a VM that could never start there.
     pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Blocker>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };

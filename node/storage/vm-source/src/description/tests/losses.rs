@@ -1,4 +1,4 @@
-//! Whatever an import loses is named.
+//! An import names each of its losses.
 
 use super::*;
 
