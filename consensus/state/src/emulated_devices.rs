@@ -3,18 +3,11 @@
 use alloc::format;
 
 use crate::{
-    id::VolumeId,
     refusal::Refusal,
     vm::{HotpluggableDevice, VmSpec},
 };
 
 impl VmSpec {
-    /// True if the volume is one of its SATA disks.
-    #[must_use]
-    pub fn is_sata(&self, volume: VolumeId) -> bool {
-        self.data_disks().take(self.sata_disks.into()).any(|disk| disk.volume == volume)
-    }
-
     /// Refuses to add or remove an emulated device while the VM runs.
     pub(crate) fn check_hotpluggable(&self, device: &HotpluggableDevice) -> Result<(), Refusal> {
         let (field, kind) = match device {

@@ -12,7 +12,7 @@
 use alloc::format;
 
 use crate::{
-    ApplySafetyChecks, ClusterState, Command, Refusal, VolumeCommand,
+    ApplySafetyChecks, BackupCommand, ClusterState, Command, Refusal, VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
@@ -122,6 +122,8 @@ pub const ADDRESS_REUSE_SINCE: u32 = 8;
 pub const UPLINK_INVENTORY_SINCE: u32 = 8;
 /// The level from which self-healing and rollbacks leave replicas in the pools that a user has chosen.
 pub const STABLE_REPLICAS_SINCE: u32 = 8;
+/// The level from which each disk has its own bus, and VMs have a boot order.
+pub const DISK_LAYOUTS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -131,6 +133,8 @@ impl Command {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
             Self::Access(command) => command.level(),
+            Self::CreateVm { spec, .. } if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
+            Self::Backup(BackupCommand::RestoreVm { spec, .. }) if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
             Self::Image(_) => IMAGES_SINCE,
             Self::Volume(VolumeCommand::AnnotateVolume { .. }) => TAGS_SINCE,
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,

@@ -39,6 +39,7 @@ pub mod backup;
 pub mod chaos;
 pub mod collections;
 pub mod command;
+pub mod disk_layout;
 mod emulated_devices;
 pub mod event;
 pub mod failover_history;

@@ -4,6 +4,7 @@ mod access;
 mod backups;
 mod chaos;
 mod dedup_and_size_limits;
+mod disk_layout;
 mod disk_serials;
 mod drains;
 mod failed_takeovers;

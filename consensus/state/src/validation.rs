@@ -64,6 +64,7 @@ impl VmSpec {
         if usize::from(self.sata_disks) > self.data_disks().count() {
             return Err(invalid("sata-disks", format!("{}; the VM has fewer disks", self.sata_disks)));
         }
+        self.check_disk_layout()?;
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().take(index).any(|other| other.volume == disk.volume) {
                 return Err(invalid("disks", format!("{} is listed twice; give it once", disk.volume)));

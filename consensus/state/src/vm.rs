@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     annotations::{AnnotationChange, Annotations},
+    disk_layout::{DiskLayout, DiskLayoutChange},
     failure_detector::DOWN_AFTER_MS,
     hot_add::{DimmSlots, VmSize},
     hotplug_ports::HotplugPortAssignments,
@@ -30,8 +31,7 @@ pub struct VmSpec {
     pub memory_mib: u64,
     /// vCPUs, 1 to 64.
     pub vcpus: u32,
-    /// Absolute path of the kernel image, the same on every node that is to run the VM. Empty: the firmware boots from
-    /// the first of `disks`.
+    /// Absolute path of the kernel image, the same on every node that is to run the VM. Empty: the firmware boots it.
     pub kernel: String,
     /// Absolute path of the initial RAM disk; empty: none.
     pub initrd: String,
@@ -89,9 +89,12 @@ pub struct VmSpec {
     /// The memory to which it can grow while it runs, in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_memory_mib: Option<u64>,
-    /// This many of its first disks are SATA disks. The others are virtio.
+    /// This many of its first disks are SATA disks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub sata_disks: u8,
+    /// Its other SATA disks, and its boot order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_layout: Option<Box<DiskLayout>>,
     /// Its tags and notes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annotations: Option<Box<Annotations>>,
@@ -231,9 +234,12 @@ pub struct VmSpecChange {
     /// As [`VmSpec::max_memory_mib`]; 0 removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_memory_mib: Option<u64>,
-    /// As [`VmSpec::sata_disks`].
+    /// As [`VmSpec::sata_disks`]. The other disks become virtio disks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sata_disks: Option<u8>,
+    /// Changes to its buses and its boot order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_layout: Option<Box<DiskLayoutChange>>,
     /// Changes to [`VmSpec::annotations`]. They take effect immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub annotations: Option<Box<AnnotationChange>>,
@@ -364,6 +370,7 @@ impl VmSpec {
             max_vcpus,
             max_memory_mib,
             sata_disks,
+            disk_layout,
             annotations,
             placement: _,
             protection: _,
@@ -374,7 +381,7 @@ impl VmSpec {
             // The guest is to see them in this order.
             ports.disks.clear();
         }
-        let with = Self {
+        let mut with = Self {
             name: name.unwrap_or_else(|| self.name.clone()),
             autostart: autostart.unwrap_or(self.autostart),
             disks: disks.unwrap_or_else(|| self.disks.clone()),
@@ -400,12 +407,23 @@ impl VmSpec {
             max_vcpus: max_vcpus.or(self.max_vcpus).filter(|max| *max != 0),
             max_memory_mib: max_memory_mib.or(self.max_memory_mib).filter(|max| *max != 0),
             sata_disks: sata_disks.unwrap_or(self.sata_disks),
+            disk_layout: self.disk_layout.clone(),
             annotations: self.annotations().clone().with_change(*annotations.unwrap_or_default()).boxed(),
         };
+        with.trim_layout();
+        let DiskLayoutChange { buses, boot_order } = *disk_layout.unwrap_or_default();
+        if let Some(buses) = buses {
+            with.set_buses(&buses);
+        } else if sata_disks.is_some() {
+            with.change_layout(|layout| layout.later_sata_disks.clear());
+        }
+        if let Some(boot_order) = boot_order {
+            with.set_boot_order(boot_order);
+        }
         with.assign_ports()
     }
 
-    /// The disks that the guest sees, in its order. Without a kernel the firmware boots from the first.
+    /// The disks that the guest sees, in its order.
     pub fn data_disks(&self) -> impl Iterator<Item = &AttachedDisk> {
         self.disks.iter().filter(|disk| disk.role == DiskRole::Data)
     }

@@ -65,6 +65,7 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         priority: VmPlacementPriority::Normal,
         annotations: None,
         sata_disks: 0,
+        disk_layout: None,
     }
 }
 

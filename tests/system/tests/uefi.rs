@@ -204,3 +204,34 @@ fn missing_uefi_requirements_are_reported() {
     create(&["--volume", "root", "--firmware", "uefi"]).assert_refused(exit::CONFLICT, &["there is no UEFI firmware"]);
     assert_eq!(count(), 2);
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn the_firmware_tries_every_disk_and_follows_the_boot_order() {
+    let cluster = cluster_with_root();
+    let other = cluster.dir("n1").join("other.img");
+    let cmdline = format!("{} pollux.ip={ADDRESS}/24 pollux.hostname=other", guest_image::KERNEL_OPTIONS);
+    guest_image::uefi_disk(&other, &cmdline);
+    cluster.import("other", &other, &["n1", "n2"]);
+    let _: serde_json::Value = cluster.run("n1", "volume create blank --size 8M --pool n1:fast --pool n2:fast").json();
+    let guest = TestGuestClient::at(&cluster, ADDRESS);
+    let booted_system = || {
+        guest.wait_for_boot();
+        guest.run_ok("busybox hostname")
+    };
+
+    let disks = "--volume blank --volume root --volume other --bus virtio,virtio,sata";
+    let _: serde_json::Value =
+        cluster.run("n1", &format!("vm create web {disks} --firmware uefi --nic br0 --node n1")).json();
+    assert_eq!(booted_system().trim(), "web");
+
+    let _: serde_json::Value = cluster.run("n1", "vm stop web --force").json();
+    let _: serde_json::Value = cluster.run("n1", "vm set web --boot-order disk3").json();
+    let _: serde_json::Value = cluster.run("n1", "vm start web").json();
+    assert_eq!(booted_system().trim(), "other");
+
+    // The SATA disk keeps its port on the target, although it is no longer the third disk.
+    let _: serde_json::Value = cluster.run("n1", "volume detach blank").json();
+    cluster.migrate_with("n1", "n2", &["--allow-throttle"]);
+    assert_eq!(booted_system().trim(), "other");
+}

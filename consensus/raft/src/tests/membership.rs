@@ -62,6 +62,7 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         priority: VmPlacementPriority::Normal,
         annotations: None,
         sata_disks: 0,
+        disk_layout: None,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
     let ApplyOutcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };

@@ -27,9 +27,11 @@ impl LogEntryApplier<'_> {
         self.check_attachable_to(vm_id, volume)?;
         self.check_serial_free(&vm.spec, volume, &volume.serial())?;
         let mut with = vm.spec.clone();
-        with.disks.insert(if boot { 0 } else { with.disks.len() }, AttachedDisk::data(id));
-        // The other disks keep their bus, and a guest without virtio drivers can boot.
-        with.sata_disks += u8::from(boot && with.sata_disks > 0);
+        if boot {
+            with.insert_boot_disk(id);
+        } else {
+            with.disks.push(AttachedDisk::data(id));
+        }
         if let Some(ports) = with.ports.as_mut().filter(|_| boot) {
             // The guest sees it first.
             ports.disks.clear();

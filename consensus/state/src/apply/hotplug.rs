@@ -88,8 +88,7 @@ impl LogEntryApplier<'_> {
                 let volume = self.volume(*volume)?;
                 self.check_detachable(vm, volume)?;
                 let name = &vm.spec.name;
-                if vm.spec.kernel.is_empty() && vm.spec.data_disks().next().is_some_and(|disk| disk.volume == volume.id)
-                {
+                if vm.spec.boot_disk() == Some(volume.id) {
                     return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
                 }
             }
@@ -296,10 +295,7 @@ impl VmSpec {
     pub fn without_device(&self, device: &HotpluggableDevice) -> Self {
         let mut spec = self.clone();
         match device {
-            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Iso(volume, _) => {
-                spec.sata_disks -= u8::from(self.is_sata(*volume));
-                spec.disks.retain(|disk| disk.volume != *volume);
-            }
+            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Iso(volume, _) => spec.remove_volume(*volume),
             HotpluggableDevice::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
             HotpluggableDevice::Growth { from, to } => resize(&mut spec, *to, *from),
         }

@@ -88,7 +88,13 @@ impl LogEntryApplier<'_> {
         if !own.eq(volumes) || !volumes.iter().any(|disk| disk.role == DiskRole::Data) {
             return Err(Refusal::invalid("image", format!("it needs at least one of the disks of VM {}", spec.name)));
         }
-        let settings = VmSpec { disks: volumes.into(), uuid: None, annotations: None, ..spec.clone() };
+        let mut settings = spec.clone();
+        if spec.disk_layout.is_some() {
+            for left_out in spec.disks.iter().filter(|disk| !volumes.contains(disk)) {
+                settings.remove_volume(left_out.volume);
+            }
+        }
+        let settings = VmSpec { disks: volumes.into(), uuid: None, annotations: None, ..settings };
         Ok(Box::new(Template { spec: settings.assign_ports(), tpm: spec.tpm().is_some() }))
     }
 

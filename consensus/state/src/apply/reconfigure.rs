@@ -191,6 +191,8 @@ fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("rng", old.rng != new.rng),
         ("vmgenid", old.vmgenid != new.vmgenid),
         ("sata-disks", old.sata_disks != new.sata_disks),
+        ("buses", old.disk_layout != new.disk_layout && !old.disk_buses().eq(new.disk_buses())),
+        ("boot-order", old.boot_order() != new.boot_order()),
         ("tags", old.annotations().tags != new.annotations().tags),
         ("notes", old.annotations().notes != new.annotations().notes),
         ("managed-by", old.annotations().managed_by != new.annotations().managed_by),

@@ -8,8 +8,9 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE,
-        SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
+        DISK_LAYOUTS_SINCE, FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE,
+        REVISIONS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE,
+        WINDOWS_SINCE,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
@@ -368,6 +369,7 @@ impl VmCommand {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Release { cause: VmStopCause::Shutdown, .. } => SHUTDOWN_SINCE,
+            Self::ChangeVm { change, .. } if change.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
             Self::ChangeVm { change, .. }
                 if change.placement.is_some() || change.protection.is_some() || change.expect.is_some() =>
             {

@@ -3,6 +3,7 @@
 use alloc::{
     format,
     string::{String, ToString},
+    vec::Vec,
 };
 
 use super::{
@@ -12,6 +13,7 @@ use super::{
 use crate::{
     ClusterState,
     command::{ApplyOutcome, Command, ImageCommand, Proposal, RecycleBinCommand, VmCommand, VolumeCommand},
+    disk_layout::DiskBus,
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
@@ -203,6 +205,7 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
             disks: new.spec.disks.clone(),
             ports: new.spec.ports.clone(),
             sata_disks: new.spec.sata_disks,
+            disk_layout: new.spec.disk_layout.clone(),
             ..expected
         }
     } else {
@@ -236,12 +239,15 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
         ports: ports.clone(),
         vcpus: *vcpus,
         memory_mib: *memory_mib,
-        sata_disks: if old.phase.owner().is_some() { old.spec.sata_disks } else { new.spec.sata_disks },
+        sata_disks: new.spec.sata_disks,
+        disk_layout: new.spec.disk_layout.clone(),
         ..old.spec.clone()
     };
+    let sata_disks = |vm: &Vm| -> Vec<_> { vm.spec.disk_buses().filter(|(_, bus)| *bus == DiskBus::Sata).collect() };
+    let keeps_sata_disks = || old.phase.owner().is_none() || sata_disks(old) == sata_disks(new);
     let same = expected == new.spec
         || (requested && (old.phase.owner().is_none() || named() == new.spec))
-        || (devices && plugged() == new.spec);
+        || (devices && plugged() == new.spec && keeps_sata_disks());
     let what = "a running VM keeps the specification that it started with";
     require(same && old.created == new.created, what, || describe(old, new))
 }

@@ -394,6 +394,7 @@ pub(super) fn spec(name: &str) -> VmSpec {
         priority: VmPlacementPriority::Normal,
         annotations: None,
         sata_disks: 0,
+        disk_layout: None,
     }
 }
 

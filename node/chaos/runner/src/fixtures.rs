@@ -74,7 +74,7 @@ pub(crate) fn error_text<T>(result: Result<T, impl Display>) -> String {
 }
 
 pub(crate) fn disk(volume: String) -> Disk {
-    Disk { volume, size_bytes: 0, boot: false, serial: String::new(), sata: false }
+    Disk { volume, size_bytes: 0, boot: false, serial: String::new(), made_with_vm: false, sata: false }
 }
 
 pub(crate) fn replica(number: u8, pool: &str) -> Replica {

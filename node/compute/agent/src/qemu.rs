@@ -36,10 +36,11 @@ use pollux_cgroup::{CgroupError, VmCgroup, VmCgroupTree};
 use pollux_memory::GuestMemory;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, BootSource, DirtyTrackingRequirement, GuestAgent, MachineConfig, NicTapFd, QemuLaunchPurpose,
-    QemuMachine, QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
+    Accelerator, BootEntry, BootSource, DirtyTrackingRequirement, GuestAgent, MachineConfig, NicTapFd,
+    QemuLaunchPurpose, QemuMachine, QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
 };
 use pollux_replication::{GuestResult, ReplicatedGuestError};
+use pollux_state::disk_layout::BootDevice;
 use pollux_state::id::VmId;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::Mutex;
@@ -376,6 +377,7 @@ impl QemuMachineFactory {
             virtio: VirtioOptions { without_ioeventfd: self.without_ioeventfd, ..self.virtio_options().await },
             nics,
             disks: sockets.disks,
+            boot_order: spec.boot_order().iter().copied().map(boot_entry).collect(),
             screen: spec.screen,
             cdroms: sockets.cdroms,
             agent: qemu_end,
@@ -417,6 +419,13 @@ fn hot_add_slots(GuestLaunchRequest { spec, dimm_slots, .. }: &GuestLaunchReques
         slots: dimm_slots.count,
         dimms: dimm_slots.dimms_for(spec.memory_mib).unwrap_or(0),
         reserved_bytes: spec.max_memory_mib.map_or(0, |max| max.saturating_sub(dimm_slots.boot_mib) << 20),
+    }
+}
+
+fn boot_entry(device: BootDevice) -> BootEntry {
+    match device {
+        BootDevice::Disk(position) => BootEntry::Disk(position.into()),
+        BootDevice::Cdrom => BootEntry::Cdrom,
     }
 }
 

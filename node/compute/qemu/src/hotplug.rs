@@ -54,7 +54,9 @@ impl QemuMachine {
     /// # Errors
     /// See [`QmpError`]. After [`QmpError::Rejected`] the machine does not have it.
     pub async fn plug_disk(&self, disk: DiskNbdSocket) -> Result<(), QmpError> {
-        let (device, slot) = (pci_devices::disk(&disk, true, self.virtio, self.disk_queues), disk.slot);
+        let slot = disk.slot;
+        let device = pci_devices::disk(&disk, true, self.virtio, self.disk_queues);
+        let device = device.with_boot_index(crate::boot_order::later_disk_index(slot));
         // One may be left of a disk that the guest ejected.
         self.drop_drives(slot).await?;
         self.add_drive(format!("disk{slot}"), disk.socket, false).await?;

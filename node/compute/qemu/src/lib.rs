@@ -12,6 +12,7 @@
 //! descriptors.
 
 mod boot_files;
+mod boot_order;
 mod capabilities;
 mod cdrom;
 mod child_process;
@@ -54,6 +55,7 @@ mod virtio_init_detection;
 mod vnc_connection;
 
 pub use boot_files::BootSource;
+pub use boot_order::BootEntry;
 pub use capabilities::{
     MissingQemuCapability, QemuHardware, QemuProbeError, available_hardware, known_virtio_options, missing_capabilities,
 };

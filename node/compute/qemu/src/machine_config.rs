@@ -11,6 +11,7 @@ use std::{
 
 use crate::{
     boot_files::{BootFiles, BootSource},
+    boot_order::{self, BootEntry},
     guest_agent::CHANNEL,
     hot_add::{DIMM_BACKEND, HotAddSlots, dimm},
     pci_devices::{self, CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions},
@@ -138,8 +139,10 @@ pub struct MachineConfig {
     pub virtio: VirtioOptions,
     /// NICs, in order.
     pub nics: Vec<NicTapFd>,
-    /// Disks, in order. [`BootSource::Disk`] boots from the first.
+    /// Disks, in order.
     pub disks: Vec<DiskNbdSocket>,
+    /// The devices that the firmware tries before the others, each at most once.
+    pub boot_order: Vec<BootEntry>,
     /// The machine has a screen, a pointer and CD-ROM drives. Must match across a migration.
     pub screen: bool,
     /// The ISOs in those drives.
@@ -352,11 +355,13 @@ impl MachineConfig {
         for controller in pci_devices::sata_controllers(&self.disks) {
             line.with("-device", controller.to_cli_arg());
         }
-        for (number, disk) in self.disks.iter().enumerate() {
+        for (position, disk) in self.disks.iter().enumerate() {
             line.nbd(&format!("disk{}", disk.slot), &disk.socket, ",discard=unmap");
-            let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
-            let device = pci_devices::disk(disk, self.ports, self.virtio, self.hot_add.max_vcpus);
-            line.with("-device", format!("{}{boots}", device.to_cli_arg()));
+            let mut device = pci_devices::disk(disk, self.ports, self.virtio, self.hot_add.max_vcpus);
+            if matches!(boot, BootFiles::Disk) {
+                device = device.with_boot_index(boot_order::disk_index(&self.boot_order, position, disk.slot));
+            }
+            line.with("-device", device.to_cli_arg());
         }
         if let Some(UefiFlashDevices { code, variables, .. }) = &self.firmware {
             let path = format!("/proc/self/fd/{}", code.as_raw_fd());
@@ -427,7 +432,8 @@ impl MachineConfig {
         }
         for drive in 0..CDROM_DRIVES {
             let has_medium = self.cdroms.iter().any(|cdrom| cdrom.drive == drive);
-            line.with("-device", pci_devices::cdrom(drive, has_medium).to_cli_arg());
+            let boot_index = boot_order::cdrom_index(&self.boot_order, drive);
+            line.with("-device", pci_devices::cdrom(drive, has_medium, boot_index).to_cli_arg());
         }
     }
 }
@@ -489,6 +495,7 @@ mod tests {
             watchdog: false,
             screen: false,
             cdroms: Vec::new(),
+            boot_order: Vec::new(),
             virtio: VirtioOptions::default(),
             nics: vec![NicTapFd {
                 slot: 0,

@@ -119,6 +119,12 @@ impl QemuDevice {
         Self::new(driver, properties.into_iter().chain(off.into_iter().flatten().map(|name| (name, json!(false)))))
     }
 
+    /// The same device, which the firmware may boot from.
+    pub(crate) fn with_boot_index(mut self, index: usize) -> Self {
+        self.properties.push(("bootindex", json!(index)));
+        self
+    }
+
     /// For `-device`.
     pub(crate) fn to_cli_arg(&self) -> String {
         let mut arg = self.driver.to_owned();
@@ -164,12 +170,12 @@ pub(crate) fn screen() -> [QemuDevice; 3] {
     ]
 }
 
-/// A drive on the chipset's SATA controller. The firmware tries it after the first disk.
-pub(crate) fn cdrom(drive: u8, has_medium: bool) -> QemuDevice {
+/// A drive on the chipset's SATA controller.
+pub(crate) fn cdrom(drive: u8, has_medium: bool, boot_index: usize) -> QemuDevice {
     let properties = [
         ("id", json!(cdrom_id(drive))),
         ("bus", json!(format!("ide.{drive}"))),
-        ("bootindex", json!(drive + 1)),
+        ("bootindex", json!(boot_index)),
         ("rerror", json!("stop")),
     ];
     QemuDevice::new("ide-cd", properties.into_iter().chain(has_medium.then(|| ("drive", json!(cdrom_node(drive))))))

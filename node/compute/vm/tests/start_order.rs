@@ -82,6 +82,7 @@ impl SingleNodeClusterLog {
             priority,
             annotations: None,
             sata_disks: 0,
+            disk_layout: None,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let ApplyOutcome::Created(vm) = created else { panic!("{created:?}") };

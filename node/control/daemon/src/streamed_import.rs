@@ -190,7 +190,7 @@ impl DaemonApiService {
         let view = self.launch(job, total_bytes, |api, reporter| async move {
             let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &volumes.disks[0].0);
             let result = async {
-                api.fill_volumes(&volumes, content, &mut journal, &reporter).await?;
+                Box::pin(api.fill_volumes(&volumes, content, &mut journal, &reporter)).await?;
                 reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
                 match product {
                     Product::Vm(vm) => Box::pin(api.create_imported_vm(*vm, &mut journal)).await,

@@ -158,7 +158,7 @@ impl ApiViewBuilder<'_> {
             vcpus: spec.vcpus,
             nics: spec.nics.iter().map(nic_view).collect(),
             last_backup: last_backup_time(self.state, vm.id),
-            disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
+            disks: spec.data_disks().map(|disk| self.disk(spec, disk)).collect(),
             screen: spec.screen,
             secure_boot: spec.secure_boot,
             windows: spec.windows,
@@ -198,6 +198,7 @@ impl ApiViewBuilder<'_> {
             tags: spec.annotations().tags.iter().cloned().collect(),
             notes: spec.annotations().notes.clone(),
             managed_by: spec.annotations().managed_by.clone(),
+            boot_order: spec.boot_order().iter().map(ToString::to_string).collect(),
             next: pending.clone().map(|changes| changes.without_newer_settings().into()),
             pending: pending.map(Box::new),
         }
@@ -235,12 +236,12 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::AttachedDisk) -> api::DiskView {
+    fn disk(&self, spec: &vm::VmSpec, disk: &vm::AttachedDisk) -> api::DiskView {
         let volume = self.state.volumes.get(&disk.volume);
         api::DiskView {
             volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
-            boot: at == 0 && spec.kernel.is_empty(),
+            boot: spec.boot_disk() == Some(disk.volume),
             serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
             sata: spec.is_sata(disk.volume),
         }

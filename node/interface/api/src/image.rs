@@ -151,6 +151,8 @@ impl CreateVm {
             vmgenid: self.vmgenid.or(template.vmgenid),
             // Its guest may have no virtio driver for the cloud-init disk either.
             sata_disks: if is_all_sata { u8::MAX } else { self.sata_disks.max(template.sata_disks) },
+            buses: if self.buses.is_empty() && self.sata_disks == 0 { template.buses } else { self.buses },
+            boot_order: if self.boot_order.is_empty() { template.boot_order } else { self.boot_order },
             ..self
         }
     }

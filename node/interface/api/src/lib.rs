@@ -27,6 +27,7 @@ mod cluster;
 mod cluster_problem;
 mod cluster_shutdown;
 pub mod console;
+mod disk_bus;
 mod error;
 mod event;
 mod failover;
@@ -85,6 +86,7 @@ pub use chaos::{
 pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
 pub use cluster_problem::{Problem, ProblemCode, Subjects};
 pub use cluster_shutdown::ClusterShutdownView;
+pub use disk_bus::DiskBus;
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};

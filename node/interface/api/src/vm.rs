@@ -255,6 +255,9 @@ pub struct VmView {
     /// The site whose files define it; empty: none.
     #[serde(default)]
     pub managed_by: String,
+    /// The devices that its firmware tries before the others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boot_order: Vec<String>,
 }
 
 impl VmView {

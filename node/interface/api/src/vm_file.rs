@@ -9,7 +9,8 @@ use serde::{
 use toml::de::{DeTable, DeValue};
 
 use crate::{
-    CreateNic, CreateVm, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmLimits, VmPlacementPriority,
+    CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmLimits,
+    VmPlacementPriority,
     size::{ByteSizeParseError, memory_mib, rate},
     vm_spec::is_default,
 };
@@ -49,6 +50,12 @@ pub struct VmSpecFile {
     /// This many of the first volumes are SATA disks.
     #[serde(rename = "sata-disks")]
     pub sata_disks: Option<u8>,
+    /// The buses of the first volumes, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buses: Vec<DiskBus>,
+    /// The devices that the firmware tries before the others.
+    #[serde(default, rename = "boot-order", skip_serializing_if = "Vec::is_empty")]
+    pub boot_order: Vec<String>,
     /// Serial numbers that these volumes get, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub serials: BTreeMap<String, String>,
@@ -175,6 +182,8 @@ impl From<VmSpecFile> for CreateVm {
             protection: file.protect.unwrap_or_default(),
             node: file.node,
             sata_disks: file.sata_disks.unwrap_or_default(),
+            buses: file.buses,
+            boot_order: file.boot_order,
             tags: file.tags,
             notes: file.notes.unwrap_or_default(),
             managed_by: String::new(),
@@ -227,7 +236,9 @@ impl From<CreateVm> for VmSpecFile {
             start: (!vm.start).then_some(false),
             protect: unless_default(vm.protection),
             node: vm.node,
-            sata_disks: unless_default(vm.sata_disks),
+            sata_disks: unless_default(vm.sata_disks).filter(|_| vm.buses.is_empty()),
+            buses: vm.buses,
+            boot_order: vm.boot_order,
             tags: vm.tags,
             notes: unless_default(vm.notes),
             place: VmSpecFileAffinity { nodes, labels, apart_from, together_with },

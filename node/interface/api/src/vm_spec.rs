@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Protection, SetVmAffinity, VmLimits};
+use crate::{DiskBus, Protection, SetVmAffinity, VmLimits};
 
 /// Default guest memory in MiB.
 pub const MEMORY_MIB_DEFAULT: u64 = 256;
@@ -192,6 +192,13 @@ pub struct CreateVm {
     /// This many of its first disks are SATA disks, for a guest without virtio drivers. They cannot be hotplugged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sata_disks: u8,
+    /// The buses of its first disks, in their order. Overrides `sata_disks` for those disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buses: Vec<DiskBus>,
+    /// The devices that the firmware tries before the others: `cdrom`, `disk1`, `disk2` and so on. The others follow in
+    /// this order: the first disk, the CD-ROM drives, the other disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boot_order: Vec<String>,
     /// Up to 16 tags, each 1 to 40 of `a-z 0-9 - _ . + :`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
@@ -297,9 +304,15 @@ pub struct SetVm {
     /// Changes to the limits on its resources.
     #[serde(skip_serializing_if = "is_default")]
     pub limits: VmLimits,
-    /// This many of its first disks are SATA disks.
+    /// This many of its first disks are SATA disks. This and `buses` together replace the buses of all disks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sata_disks: Option<u8>,
+    /// The buses of its first disks, in their order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub buses: Option<Vec<DiskBus>>,
+    /// The devices that the firmware tries before the others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub boot_order: Option<Vec<String>>,
     /// All tags.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<Vec<String>>,
@@ -322,7 +335,16 @@ impl SetVm {
     #[must_use]
     pub fn without_newer_settings(mut self) -> Self {
         self.nics.iter_mut().flatten().for_each(|nic| nic.model = None);
-        Self { max_vcpus: None, max_memory_mib: None, rng: None, vmgenid: None, sata_disks: None, ..self }
+        Self {
+            max_vcpus: None,
+            max_memory_mib: None,
+            rng: None,
+            vmgenid: None,
+            sata_disks: None,
+            buses: None,
+            boot_order: None,
+            ..self
+        }
     }
 }
 
@@ -335,6 +357,10 @@ impl CreateVm {
             None => self.nics.into_iter().map(|nic| CreateNic { mtu: changes.mtu.or(nic.mtu), ..nic }).collect(),
         };
         let tags = changes.tags.unwrap_or(self.tags).into_iter().chain(changes.add_tags);
+        let (sata_disks, buses) = match (changes.sata_disks, changes.buses) {
+            (None, None) => (self.sata_disks, self.buses),
+            (sata_disks, buses) => (sata_disks.unwrap_or_default(), buses.unwrap_or_default()),
+        };
         Self {
             name: changes.name.unwrap_or(self.name),
             memory_mib: changes.memory_mib.or(self.memory_mib),
@@ -364,7 +390,9 @@ impl CreateVm {
             protection: changes.protection.unwrap_or(self.protection),
             placement: changes.placement.unwrap_or(self.placement),
             limits: self.limits.with_changes(changes.limits),
-            sata_disks: changes.sata_disks.unwrap_or(self.sata_disks),
+            sata_disks,
+            buses,
+            boot_order: changes.boot_order.unwrap_or(self.boot_order),
             tags: tags.filter(|tag| !changes.remove_tags.contains(tag)).collect(),
             notes: changes.notes.unwrap_or(self.notes),
             managed_by: changes.managed_by.unwrap_or(self.managed_by),
@@ -380,6 +408,7 @@ impl CreateVm {
         fn changed<T: PartialEq + Clone>(old: &T, new: &T) -> Option<T> {
             (old != new).then(|| new.clone())
         }
+        let changes_buses = (self.sata_disks, &self.buses) != (new.sata_disks, &new.buses);
         SetVm {
             name: changed(&self.name, &new.name),
             memory_mib: changed(&self.memory_mib, &new.memory_mib).flatten(),
@@ -409,7 +438,9 @@ impl CreateVm {
             protection: changed(&self.protection, &new.protection),
             placement: changed(&self.placement, &new.placement),
             limits: self.limits.changes_to(new.limits),
-            sata_disks: changed(&self.sata_disks, &new.sata_disks),
+            sata_disks: changes_buses.then_some(new.sata_disks),
+            buses: (changes_buses && !new.buses.is_empty()).then(|| new.buses.clone()),
+            boot_order: changed(&self.boot_order, &new.boot_order),
             tags: changed(&self.tags, &new.tags),
             notes: changed(&self.notes, &new.notes),
             managed_by: changed(&self.managed_by, &new.managed_by),

@@ -268,7 +268,7 @@ pub struct DiskView {
     pub volume: String,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// True if the firmware boots from it.
+    /// True if it is the first disk that the firmware tries.
     pub boot: bool,
     /// Serial number in the guest: Linux calls the disk `/dev/disk/by-id/virtio-SERIAL`.
     #[serde(default)]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pollux_api::{
-    Desired, GuestWatchdogAction, LockstepCost, NicView, Protection, SecondaryView, SetVm, UnprotectedTimeView,
-    VmOwnershipPhaseView, VmRunStateView, VmView,
+    Desired, DiskBus, GuestWatchdogAction, LockstepCost, NicView, Protection, SecondaryView, SetVm,
+    UnprotectedTimeView, VmOwnershipPhaseView, VmRunStateView, VmView,
 };
 
 use crate::units::{age, bytes, mib};
@@ -151,6 +151,17 @@ pub fn lockstep_overhead(cost: &LockstepCost) -> String {
     )
 }
 
+fn pending_buses(next: &SetVm) -> Option<String> {
+    if let Some(buses) = &next.buses {
+        let names: Vec<_> = buses.iter().map(|bus| if *bus == DiskBus::Sata { "sata" } else { "virtio" }).collect();
+        return Some(format!("its disks on {}", names.join(",")));
+    }
+    match next.sata_disks? {
+        0 => Some("only virtio disks".to_owned()),
+        count => Some(format!("{count} of its disks on SATA")),
+    }
+}
+
 /// Changes that a VM gets at its next start.
 #[must_use]
 pub fn pending_changes(next: &SetVm) -> String {
@@ -176,8 +187,10 @@ pub fn pending_changes(next: &SetVm) -> String {
         path("initrd", initrd),
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
         nic_list,
-        next.sata_disks.map(|count| {
-            if count == 0 { "only virtio disks".to_owned() } else { format!("{count} of its disks on SATA") }
+        pending_buses(next),
+        next.boot_order.as_deref().map(|devices| match devices {
+            [] => "the default boot order".to_owned(),
+            devices => format!("the boot order {}", devices.join(",")),
         }),
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
         next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),

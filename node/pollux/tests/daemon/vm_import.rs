@@ -251,3 +251,32 @@ fn a_vmx_with_flat_disks_is_imported_over_ssh() {
     import().success();
     cluster.assert_imported("web");
 }
+
+#[test]
+fn each_disk_keeps_its_bus() {
+    let cluster = TestCluster::with_pool();
+    let description = "boot: order=virtio0\nname: web\nostype: l26\n\
+                       virtio0: local:1/vm-1-disk-0.qcow2\nsata0: local:1/vm-1-disk-1.qcow2\n";
+    fs::write(cluster.dir().join("1.conf"), description).unwrap();
+    shell(cluster.dir(), "for n in 0 1; do qemu-img create -q -f qcow2 vm-1-disk-$n.qcow2 1M; done");
+    let disks_with = |vm: &str, property: &str| -> Vec<bool> {
+        let vm = cluster.json(&format!("vm show {vm}"));
+        vm["disks"].as_array().unwrap().iter().map(|disk| disk[property] == true).collect()
+    };
+
+    cluster.import("1.conf", "").success();
+    assert_eq!(disks_with("web", "sata"), [false, true]);
+
+    cluster.run("vm set web --boot-order disk3").failed(2, &["disk3", "2 disks"]);
+    cluster.run("vm set web --bus sata,sata,sata").failed(2, &["3 buses", "2 disks"]);
+    cluster.run("vm set web --boot-order cdrom,disk2").success();
+    cluster.run("image add golden --vm web --yes").success();
+    // A host name adds the cloud-init disk.
+    cluster.run("vm create clone --from golden --hostname clone --no-start").success();
+    assert_eq!(disks_with("clone", "sata"), [false, true, false]);
+    assert_eq!(disks_with("clone", "boot"), [false, true, false]);
+
+    cluster.run("vm set clone --sata-disks 1 --boot-order default").success();
+    assert_eq!(disks_with("clone", "sata"), [true, false, false]);
+    assert_eq!(disks_with("clone", "boot"), [true, false, false]);
+}

@@ -80,6 +80,7 @@ fn check_create_vm(request: CreateVm) {
         priority: VmPlacementPriority::Normal,
         annotations: None,
         sata_disks: 0,
+        disk_layout: None,
     };
     match spec.validate() {
         Ok(()) => {

@@ -279,6 +279,7 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         priority: VmPlacementPriority::Normal,
         annotations: None,
         sata_disks: 0,
+        disk_layout: None,
     };
     for _ in 0..input.int_in_range(0..=2)? {
         let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);

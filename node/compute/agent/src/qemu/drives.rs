@@ -163,7 +163,9 @@ impl GuestDrives {
                 DiskRole::Data => {
                     let slot = slots.get(&disk.volume).copied().unwrap_or_default();
                     drives.tasks.spawn(server.serve_disk(drive));
-                    let sata_port = request.spec.is_sata(disk.volume).then_some(theirs.disks.len());
+                    // Only SATA disks count: unplugging a virtio disk must not move them in the next QEMU.
+                    let next_port = theirs.disks.iter().filter(|earlier| earlier.sata_port.is_some()).count();
+                    let sata_port = request.spec.is_sata(disk.volume).then_some(next_port);
                     theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), sata_port, socket });
                     attached.slot = Some(slot);
                 }

@@ -98,6 +98,7 @@ impl QemuFixture {
             watchdog: false,
             screen: false,
             cdroms: Vec::new(),
+            boot_order: Vec::new(),
             virtio: VirtioOptions::default(),
             nics: Vec::new(),
             disks: Vec::new(),

@@ -106,7 +106,7 @@ impl DaemonApiService {
     async fn resync_replicas(&self, volumes: &[pollux_state::id::VolumeId]) -> Result<(), ApiError> {
         crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
         let storage = self.worker()?;
-        let held = crate::snapshots::hold(storage, volumes).await?;
+        let held = Box::pin(crate::snapshots::hold(storage, volumes)).await?;
         let is_equal = |id: &_| {
             storage
                 .status(*id)

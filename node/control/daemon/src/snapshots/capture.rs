@@ -74,7 +74,7 @@ async fn take_local(
                 ApiError::new(ErrorCode::InvalidVmState, format!("the VM cannot be paused: {reason}"))
             })?);
         }
-        None => held = hold(volumes, &request.volumes).await?,
+        None => held = Box::pin(hold(volumes, &request.volumes)).await?,
     }
     let (mut made, mut taken) = (Vec::new(), SnapshotOutcome::default());
     let generations: Vec<Generation> = held.iter().map(HeldIdleVolume::generation).collect();

@@ -192,7 +192,7 @@ impl AbandonLostDataPlanner<'_> {
 
 /// True if the VM cannot start without this volume.
 fn boots_from(vm: &Vm, volume: VolumeId) -> bool {
-    vm.spec.kernel.is_empty() && vm.spec.data_disks().next().is_some_and(|disk| disk.volume == volume)
+    vm.spec.boot_disk() == Some(volume)
 }
 
 /// The most recent replica outside `node`, if any.

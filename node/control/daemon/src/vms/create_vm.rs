@@ -24,7 +24,7 @@ use crate::{
         cpu_baseline,
         migration_preflight::{self, TARGETS_MAX},
         scheduling,
-        spec_conversions::{protection_from_api, spec_from_api},
+        spec_conversions::{boot_order_from_api, buses_from_api, protection_from_api, spec_from_api},
     },
 };
 
@@ -215,7 +215,11 @@ impl DaemonApiService {
         let guest_agent = state.level >= GUEST_AGENT_LEVEL;
         let default_hotplug = request.hotplug.is_none() && state.level >= HOTPLUG_SINCE;
         let [rng, vmgenid] = [request.rng, request.vmgenid].map(|on| on.unwrap_or(state.level >= LARGE_GUESTS_SINCE));
-        let spec = VmSpec { nics, disks, machine, cpu, guest_agent, rng, vmgenid, ..spec_from_api(request) };
+        let buses = buses_from_api(&request.buses, request.sata_disks, request.volumes.len())?;
+        let boot_order = boot_order_from_api(&request.boot_order)?;
+        let mut spec = VmSpec { nics, disks, machine, cpu, guest_agent, rng, vmgenid, ..spec_from_api(request) };
+        spec.set_buses(&buses);
+        spec.set_boot_order(boot_order);
         Ok(if default_hotplug && spec.supports_hotplug() { spec.with_ports() } else { spec.assign_ports() })
     }
 }

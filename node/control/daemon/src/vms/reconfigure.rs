@@ -8,6 +8,7 @@ use pollux_http::{Changes, Storage as _};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
     annotations::AnnotationChange,
+    disk_layout::DiskLayoutChange,
     feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
     id::{Generation, Incarnation, MacAddr, VmId},
@@ -31,7 +32,9 @@ use crate::{
         migration_preflight,
         revisions_and_dry_runs::definition,
         scheduling,
-        spec_conversions::{change_from_api, nic_model_from_api, nic_view, tags_from_api},
+        spec_conversions::{
+            boot_order_from_api, buses_from_api, change_from_api, nic_model_from_api, nic_view, tags_from_api,
+        },
     },
 };
 
@@ -309,7 +312,13 @@ impl DaemonApiService {
         let loses = machine.as_ref().is_some_and(|machine| !machine.contains("q35") && current.ports.is_some());
         let ports = request.hotplug.or(loses.then_some(false));
         let placement = placement.map(|rules| scheduling::placement(state, rules)).transpose()?.map(Box::new);
-        Ok(VmSpecChange { disks, nics, machine, cpu, ports, placement, ..change_from_api(request) })
+        let disk_count = request.volumes.as_ref().map_or_else(|| current.data_disks().count(), Vec::len);
+        let sata_disks = request.sata_disks.unwrap_or_default();
+        let buses =
+            request.buses.as_deref().map(|listed| buses_from_api(listed, sata_disks, disk_count)).transpose()?;
+        let boot_order = request.boot_order.as_deref().map(boot_order_from_api).transpose()?;
+        let disk_layout = DiskLayoutChange { buses, boot_order }.boxed();
+        Ok(VmSpecChange { disks, nics, machine, cpu, ports, placement, disk_layout, ..change_from_api(request) })
     }
 
     /// Builds a NIC from a request. The address, MTU and model default to those of the current NIC at its position.

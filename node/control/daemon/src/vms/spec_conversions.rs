@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{CreateVm, Firmware, NicView, SetVm, SetVmAffinity};
+use pollux_api::{ApiError, CreateVm, Firmware, NicView, SetVm, SetVmAffinity};
 use pollux_state::{
     ClusterState,
     annotations::{AnnotationChange, Annotations},
+    disk_layout::{BootDevice, DiskBus},
     id::{VmId, VolumeId},
     vm::{
         AffinityRules, GuestWatchdogAction, Nic, NicModel, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange,
     },
     vm_limits::VmLimits,
 };
+
+use crate::api_helpers::refusal_error;
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
 pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {
@@ -24,6 +27,7 @@ pub(crate) fn settings_to_api(state: &ClusterState, spec: &VmSpec) -> CreateVm {
     let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
     let mut isos: Vec<_> = spec.isos().collect();
     isos.sort_by_key(|(_, drive)| *drive);
+    let listed_buses = spec.disk_buses().filter(|_| spec.has_later_sata_disks());
     CreateVm {
         name: spec.name.clone(),
         memory_mib: Some(spec.memory_mib),
@@ -61,6 +65,8 @@ pub(crate) fn settings_to_api(state: &ClusterState, spec: &VmSpec) -> CreateVm {
         placement: SetVmAffinity::default(),
         limits: limits_to_api(spec.limits()),
         sata_disks: spec.sata_disks,
+        buses: listed_buses.map(|(_, bus)| bus_to_api(bus)).collect(),
+        boot_order: spec.boot_order().iter().map(BootDevice::to_string).collect(),
         tags: spec.annotations().tags.iter().cloned().collect(),
         notes: spec.annotations().notes.clone(),
         managed_by: spec.annotations().managed_by.clone(),
@@ -95,6 +101,7 @@ pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
         annotations: annotations_from_api(&request.tags, &request.notes, request.managed_by).boxed(),
         nics: Vec::new(),
         disks: Vec::new(),
+        disk_layout: None,
         guest_agent: false,
         uuid: None,
     }
@@ -134,6 +141,35 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         annotations: (annotations != AnnotationChange::default()).then(|| Box::new(annotations)),
         ..VmSpecChange::default()
     }
+}
+
+/// The bus of each of a VM's `disks`. The `listed` ones override those by the count of SATA disks.
+pub(crate) fn buses_from_api(
+    listed: &[pollux_api::DiskBus],
+    sata_disks: u8,
+    disks: usize,
+) -> Result<Vec<DiskBus>, ApiError> {
+    if listed.len() > disks {
+        let message = format!("{} buses are given, but the VM has {disks} disks", listed.len());
+        return Err(ApiError::invalid(message).todo("give one bus for each disk, in their order"));
+    }
+    let bus = |position: usize| match listed.get(position) {
+        Some(pollux_api::DiskBus::Sata) => DiskBus::Sata,
+        None if position < sata_disks.into() => DiskBus::Sata,
+        Some(pollux_api::DiskBus::Virtio) | None => DiskBus::Virtio,
+    };
+    Ok((0..disks).map(bus).collect())
+}
+
+fn bus_to_api(bus: DiskBus) -> pollux_api::DiskBus {
+    match bus {
+        DiskBus::Virtio => pollux_api::DiskBus::Virtio,
+        DiskBus::Sata => pollux_api::DiskBus::Sata,
+    }
+}
+
+pub(crate) fn boot_order_from_api(devices: &[String]) -> Result<Vec<BootDevice>, ApiError> {
+    devices.iter().map(|device| device.parse().map_err(|refusal| refusal_error(&refusal))).collect()
 }
 
 pub(crate) fn nic_view(nic: &Nic) -> NicView {

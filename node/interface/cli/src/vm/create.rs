@@ -103,6 +103,8 @@ pub(crate) struct CreateVmArgs {
     /// Put this many of the first disks on SATA, or `all`, for a guest without virtio drivers [default: 0].
     #[arg(long, value_name = "COUNT", value_parser = sata_disks)]
     sata_disks: Option<u8>,
+    #[command(flatten)]
+    disk_layout: super::disk_layout_args::DiskLayoutArgs,
     /// Firmware that boots the first volume: bios or uefi [default: bios].
     #[arg(long, value_enum, value_name = "FIRMWARE")]
     firmware: Option<FirmwareKind>,
@@ -375,6 +377,8 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
         protection: flags.protect.map(Protection::from),
         placement: Some(SetVmAffinity::from(flags.place)).filter(|rules| *rules != SetVmAffinity::default()),
         sata_disks: flags.sata_disks,
+        buses: flags.disk_layout.buses(),
+        boot_order: flags.disk_layout.boot_order(),
         tags: Some(flags.tags).filter(|tags| !tags.is_empty()),
         notes: flags.notes,
         ..SetVm::default()

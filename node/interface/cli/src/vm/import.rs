@@ -5,7 +5,7 @@ mod translate;
 use std::{collections::BTreeSet, path::PathBuf};
 
 use clap::Args;
-use pollux_api::{CreateVm, Firmware, ImportMachine, StreamedDisk, size::memory_mib};
+use pollux_api::{CreateVm, DiskBus, Firmware, ImportMachine, StreamedDisk, size::memory_mib};
 use pollux_display::vm::describe_nic_request;
 use pollux_provision::disk_upload::{image_tool, source_error};
 use pollux_vm_source::{DiskSource, OpenDisk, VmSource};
@@ -144,7 +144,7 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
                 .map(|(size, disk)| (Disk::Open(disk), size))
                 .map_err(source_error)?,
         };
-        let bus = if disks.len() < request.vm.sata_disks.into() { "SATA" } else { "virtio" };
+        let bus = if request.vm.bus(disks.len()) == DiskBus::Sata { "SATA" } else { "virtio" };
         rows.push((
             "disk",
             format!("{}: {}, {bus}, {path}", index + 1, size.map_or_else(|| "compressed".to_owned(), bytes)),
@@ -231,7 +231,7 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
         ova.vcpus.filter(|vcpus| *vcpus != vm.vcpus()).map(|vcpus| format!("{vcpus} vCPUs")),
         ova.memory_mib.filter(|memory| *memory != vm.memory_mib()).map(|memory| format!("{} of memory", mib(memory))),
         (!ova.nics.is_empty()).then(|| "its NICs".to_owned()),
-        (vm.sata_disks == 0 && ova.disks.iter().any(|disk| !disk.bus.implies_virtio_blk(ova.windows)))
+        (vm.bus(0) == DiskBus::Virtio && ova.disks.iter().any(|disk| !disk.bus.implies_virtio_blk(ova.windows)))
             .then(|| "a disk that is not virtio".to_owned()),
     ];
     let ignored: Vec<_> = all.into_iter().flatten().collect();

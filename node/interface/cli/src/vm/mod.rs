@@ -9,6 +9,7 @@ mod console;
 mod console_log;
 mod create;
 mod delete;
+mod disk_layout_args;
 mod export;
 mod failover;
 mod from_image;

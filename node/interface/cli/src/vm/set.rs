@@ -92,6 +92,8 @@ struct VmSettingChangeArgs {
     /// Put this many of the first disks on SATA, or `all`; the others are virtio.
     #[arg(long, value_name = "COUNT", value_parser = super::create::sata_disks)]
     sata_disks: Option<u8>,
+    #[command(flatten)]
+    disk_layout: super::disk_layout_args::DiskLayoutArgs,
     /// Protection against the loss of its host. `pollux vm protect` has more options, and waits for it.
     #[arg(long, value_enum, value_name = "KIND")]
     protect: Option<super::protect::ProtectionKind>,
@@ -259,6 +261,8 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         rng: changes.rng,
         vmgenid: changes.vmgenid,
         sata_disks: changes.sata_disks,
+        buses: changes.disk_layout.buses(),
+        boot_order: changes.disk_layout.boot_order(),
         add_tags: changes.add_tag,
         remove_tags: changes.remove_tag,
         notes: changes.notes,

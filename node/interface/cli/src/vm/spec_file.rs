@@ -85,7 +85,7 @@ mod tests {
           |
         2 | memmory = 512
           | ^^^^^^^
-        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `sata-disks`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `tags`, `notes`, `place`, `limits`
+        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `sata-disks`, `buses`, `boot-order`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `tags`, `notes`, `place`, `limits`
         ");
 
         let failure = parse("memory = \"lots\"").unwrap_err();

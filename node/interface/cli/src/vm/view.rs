@@ -96,9 +96,10 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     rows.push(("machine", vm.machine.clone()));
     rows.extend(vm.uuid.iter().map(|uuid| ("uuid", uuid.clone())));
     rows.extend(vm.pending_changes().map(|next| ("next start", format!("with {}", pending_changes(next)))));
-    if let Some(disk) = vm.disks.first().filter(|disk| disk.boot) {
+    if let Some(disk) = vm.disks.iter().find(|disk| disk.boot) {
         let by = if vm.firmware.is_some() { "UEFI" } else { "the BIOS" };
         rows.push(("boots from", format!("volume {}, through {by}", disk.volume)));
+        rows.extend((!vm.boot_order.is_empty()).then(|| ("boot order", vm.boot_order.join(", "))));
     } else {
         rows.extend([("kernel", vm.kernel.clone()), ("initrd", vm.initrd.clone()), ("append", vm.append.clone())]);
     }

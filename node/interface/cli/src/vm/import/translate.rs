@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use pollux_api::{CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, NicModel, vm_file::VmSpecFile};
+use pollux_api::{CreateNic, CreateVm, DiskBus, Firmware, INSTALL_MEMORY_MIB_DEFAULT, NicModel, vm_file::VmSpecFile};
 use pollux_state::{
     annotations::is_tag_character,
     limits::{NAME_MAX, NOTES_MAX},
@@ -42,7 +42,8 @@ pub(super) fn translate(
         return Err(CliError::usage(format!("--disk {number}: the VM has {} disks, counted from 1", old.disks.len())));
     }
     let windows = old.windows || flags.windows;
-    let (mut disks, mut sata_disks) = (Vec::new(), 0);
+    let mut disks = Vec::new();
+    let mut buses = Vec::new();
     for (index, disk) in old.disks.iter().enumerate() {
         let choice = flags.disks.iter().rfind(|(number, _)| *number == index + 1).map(|(_, file)| file.clone());
         if choice == Some(None) {
@@ -58,9 +59,8 @@ pub(super) fn translate(
                 .map(|_| format!("the serial number of {}", disk.slot)),
         );
         disks.push((index, choice.flatten(), disk.serial.clone().filter(is_valid)));
-        if !disk.bus.implies_virtio_blk(windows) && !flags.virtio {
-            sata_disks = u8::try_from(disks.len()).unwrap_or(u8::MAX);
-        }
+        let is_virtio = flags.virtio || disk.bus.implies_virtio_blk(windows);
+        buses.push(if is_virtio { DiskBus::Virtio } else { DiskBus::Sata });
     }
     let uefi = flags.firmware.map_or(old.uefi, |it| Firmware::from(it) == Firmware::Uefi);
     if old.uefi {
@@ -74,7 +74,7 @@ pub(super) fn translate(
         notes.truncate(notes.floor_char_boundary(NOTES_MAX));
         lost.push(format!("its notes beyond {NOTES_MAX} bytes"));
     }
-    let vm = CreateVm {
+    let mut vm = CreateVm {
         name: flags.name.clone().map_or_else(|| vm_name(&old.name), Ok)?,
         memory_mib: Some(flags.memory.or(old.memory_mib).unwrap_or(INSTALL_MEMORY_MIB_DEFAULT)),
         vcpus: flags.vcpus.or(old.vcpus),
@@ -84,7 +84,6 @@ pub(super) fn translate(
         secure_boot: Some(uefi && old.secure_boot),
         tpm: Some(old.tpm),
         windows,
-        sata_disks,
         start: flags.start,
         protection: flags.protect.map(Into::into).unwrap_or_default(),
         node: flags.node.clone(),
@@ -98,6 +97,8 @@ pub(super) fn translate(
         notes,
         ..VmSpecFile::default().into()
     };
+    let has_sata_disks = buses.contains(&DiskBus::Sata);
+    vm.set_buses(buses);
     if !old.unknown_settings.is_empty() {
         let keys: Vec<_> = old.unknown_settings.iter().take(UNKNOWN_SETTINGS_MAX).map(String::as_str).collect();
         let rest = old.unknown_settings.len() - keys.len();
@@ -111,7 +112,7 @@ pub(super) fn translate(
     for mtu in vm.nics.iter().filter(|nic| nic.model == Some(NicModel::E1000e)).filter_map(|nic| nic.mtu) {
         warnings.push(format!("an e1000e NIC cannot tell the guest its MTU; set {mtu} in the guest"));
     }
-    if windows && sata_disks > 0 {
+    if windows && has_sata_disks {
         warnings.push(WINDOWS_ON_SATA.to_owned());
     }
     Ok(Translated { vm, uuid: old.uuid.clone().filter(|_| !flags.new_identity), disks, warnings })
