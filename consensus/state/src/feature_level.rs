@@ -12,7 +12,7 @@
 use alloc::format;
 
 use crate::{
-    ApplySafetyChecks, BackupCommand, ClusterState, Command, Refusal, VolumeCommand,
+    ApplySafetyChecks, BackupCommand, ClusterState, Command, ImageCommand, Refusal, VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
@@ -124,6 +124,8 @@ pub const UPLINK_INVENTORY_SINCE: u32 = 8;
 pub const STABLE_REPLICAS_SINCE: u32 = 8;
 /// The level from which each disk has its own bus, and VMs have a boot order.
 pub const DISK_LAYOUTS_SINCE: u32 = 8;
+/// The level from which an image records the firmware that it needs.
+pub const IMAGE_FIRMWARE_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -135,6 +137,7 @@ impl Command {
             Self::Access(command) => command.level(),
             Self::CreateVm { spec, .. } if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
             Self::Backup(BackupCommand::RestoreVm { spec, .. }) if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
+            Self::Image(ImageCommand::AddImage { uefi: Some(_), .. }) => IMAGE_FIRMWARE_SINCE,
             Self::Image(_) => IMAGES_SINCE,
             Self::Volume(VolumeCommand::AnnotateVolume { .. }) => TAGS_SINCE,
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,

@@ -33,10 +33,20 @@ pub struct Image {
     /// The VM that it was made from, without disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<Box<Template>>,
+    /// The firmware that its disk needs, if that is not the BIOS. A template has it in its settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uefi: Option<ImageUefi>,
     /// Its notes, and the site that manages it.
     pub annotations: Annotations,
     /// The time of its creation.
     pub created: UnixMs,
+}
+
+/// The UEFI firmware that the VMs from an image get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageUefi {
+    /// With Secure Boot.
+    pub secure_boot: bool,
 }
 
 /// The settings of a template.

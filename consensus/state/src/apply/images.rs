@@ -10,7 +10,7 @@ use crate::{
     annotations::Annotations,
     command::{ApplyOutcome, ImageCommand, Refusal},
     id::{Generation, PoolId, ReplicaId, VmId, VolumeId},
-    image::{CachedImageVolume, Image, Template},
+    image::{CachedImageVolume, Image, ImageUefi, Template},
     limits::{CACHED_IMAGES_MAX, IMAGES_MAX, NAME_MAX},
     text_sanitizing::clip,
     validation::check_name,
@@ -27,8 +27,8 @@ pub(super) fn check_not_in_image(volume: &Volume) -> Result<(), Refusal> {
 impl LogEntryApplier<'_> {
     pub(super) fn apply_image_command(&mut self, command: &ImageCommand) -> ApplyResult {
         match command {
-            ImageCommand::AddImage { name, volumes, vm, annotations } => {
-                self.add_image(name, volumes, *vm, annotations)
+            ImageCommand::AddImage { name, volumes, vm, annotations, uefi } => {
+                self.add_image(name, volumes, *vm, annotations, *uefi)
             }
             ImageCommand::DeleteImage { name } => self.delete_image(name),
             ImageCommand::CloneImage { of, name, size, pools } => self.clone_image(*of, name, *size, pools),
@@ -46,6 +46,7 @@ impl LogEntryApplier<'_> {
         volumes: &[AttachedDisk],
         vm: Option<VmId>,
         annotations: &Annotations,
+        uefi: Option<ImageUefi>,
     ) -> ApplyResult {
         check_name("image", name)?;
         annotations.validate()?;
@@ -56,6 +57,12 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::full("images", IMAGES_MAX));
         }
         let template = match (vm, volumes) {
+            (Some(_), _) if uefi.is_some() => {
+                return Err(Refusal::invalid(
+                    "firmware",
+                    "a template has that of its VM; change it with `pollux vm set`",
+                ));
+            }
             (Some(vm), _) => Some(self.template_of(vm, volumes)?),
             (None, [AttachedDisk { volume, role: DiskRole::Data | DiskRole::Iso(_) }]) => {
                 self.check_unattached(self.volume(*volume)?)?;
@@ -72,8 +79,13 @@ impl LogEntryApplier<'_> {
             let volume = self.volume_mut(disk.volume)?;
             (volume.image, volume.annotations) = (Some(name.into()), None);
         }
-        let image =
-            Image { volumes: volumes.into(), template, annotations: annotations.clone(), created: self.proposal.at };
+        let image = Image {
+            volumes: volumes.into(),
+            template,
+            uefi,
+            annotations: annotations.clone(),
+            created: self.proposal.at,
+        };
         self.state.images.named.insert(name.into(), image.into());
         self.event(EventSubject::default(), format!("image {name} was added"));
         Ok(ApplyOutcome::Done)

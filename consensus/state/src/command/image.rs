@@ -8,6 +8,7 @@ use strum::VariantNames;
 use crate::{
     annotations::Annotations,
     id::{Generation, PoolId, ReplicaId, VmId, VolumeId},
+    image::ImageUefi,
     vm::AttachedDisk,
 };
 
@@ -24,6 +25,9 @@ pub enum ImageCommand {
         vm: Option<VmId>,
         /// Its notes.
         annotations: Annotations,
+        /// The firmware that its disk needs. Not with `vm`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        uefi: Option<ImageUefi>,
     },
     /// Delete an image with its volumes. Its clones do not depend on it.
     DeleteImage {

@@ -210,6 +210,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             volumes: vec![AttachedDisk::data(DATA)],
             vm: Some(WEB),
             annotations: Annotations::default(),
+            uefi: None,
         }
         .into(),
         ImageCommand::DeleteImage { name: "base".into() }.into(),
@@ -607,6 +608,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let image = alloc::sync::Arc::new(crate::image::Image {
         volumes: spec.disks.clone(),
         template,
+        uefi: Some(crate::image::ImageUefi { secure_boot: true }),
         annotations: annotated,
         created: u64::MAX,
     });

@@ -15,7 +15,7 @@ use pollux_http::Images as _;
 use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
 use pollux_pools::HeldIdleVolume;
 use pollux_state::{
-    ClusterState, Command, ImageCommand, Refusal, VolumeCommand,
+    ClusterState, Command, Refusal, VolumeCommand,
     feature_level::IMPORTS_SINCE,
     id::PoolId,
     limits::{DATA_DISKS_MAX, VOLUME_BYTES},
@@ -40,7 +40,7 @@ use crate::{
             vm_from_image::{InitialFirmware, check_name_free, disk_name},
         },
     },
-    vms::{create_vm::ValidatedNewVm, revisions_and_dry_runs::plan, spec_conversions::annotations_from_api},
+    vms::{create_vm::ValidatedNewVm, revisions_and_dry_runs::plan},
 };
 
 /// Time for the client to begin sending.
@@ -118,14 +118,8 @@ impl DaemonApiService {
             .into_iter()
             .flat_map(|it| it.replicas.values_mut())
             .for_each(|it| it.made = true);
-        let annotations = annotations_from_api(&[], &image.notes, image.managed_by.clone());
-        let add = ImageCommand::AddImage {
-            name: image.name.clone(),
-            volumes: vec![AttachedDisk::data(id)],
-            vm: None,
-            annotations,
-        };
-        dry_run_commands(&self.0, &volumes.then, [&add.into()])?;
+        let add = crate::images::add_command(&image, vec![AttachedDisk::data(id)], None);
+        dry_run_commands(&self.0, &volumes.then, [&add])?;
         self.launch_streamed(job, volumes, Product::Image(AddImage { volume: Some(volume), ..image })).await
     }
 

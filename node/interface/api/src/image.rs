@@ -31,6 +31,12 @@ pub struct ImageView {
     pub pools: Vec<String>,
     /// The settings of a template.
     pub template: Option<CreateVm>,
+    /// The VMs from this disk or ISO boot by UEFI, unless they ask for `seabios`.
+    #[serde(default)]
+    pub uefi: bool,
+    /// They also get Secure Boot by default.
+    #[serde(default)]
+    pub secure_boot: bool,
     /// Free text.
     pub notes: String,
     /// The site whose files define it; empty: none.
@@ -54,6 +60,12 @@ pub struct AddImage {
     /// A stopped VM, which becomes a template and no longer exists. Its ISOs, TPM state and cloud-init disk stay as volumes.
     #[serde(default)]
     pub vm: Option<String>,
+    /// The VMs from this disk or ISO boot by UEFI.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uefi: bool,
+    /// They also get Secure Boot. Implies `uefi`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secure_boot: bool,
     /// Free text.
     #[serde(default)]
     pub notes: String,
@@ -117,11 +129,16 @@ impl ImageView {
 }
 
 impl CreateVm {
-    /// Fills in what this definition leaves open from an image: a template's settings, or the defaults for an installer.
+    /// Fills in what this definition leaves open from an image: its firmware, a template's settings, or the defaults
+    /// for an installer.
     #[must_use]
     pub fn with_image(mut self, image: &ImageView) -> Self {
         if image.kind == ImageKind::Iso {
             self.apply_installer_defaults();
+        }
+        if image.uefi && self.firmware != Firmware::SeaBios && self.kernel.is_empty() {
+            self.firmware = Firmware::Uefi;
+            self.secure_boot = self.secure_boot.or(image.secure_boot.then_some(true));
         }
         let Some(template) = image.template.clone() else { return self };
         let is_all_sata = usize::from(template.sata_disks) == template.volumes.len();

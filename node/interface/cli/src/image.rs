@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand};
 use pollux_api::{AddImage, ImageKind, ImageView};
 use pollux_display::vm::describe_nic_request;
-use pollux_provision::disk_upload::begin_image_import;
+use pollux_provision::ImageSource;
 
 use crate::{
     CliContext,
@@ -11,6 +11,7 @@ use crate::{
     exit::CliError,
     output::{age, bytes, list, mib, now_ms, show, table},
     pool_selection::select_named_pools,
+    vm::{FirmwareKind, note_dropped_settings},
     volume::send_and_follow,
 };
 
@@ -67,6 +68,9 @@ pub(crate) struct AddImageArgs {
     /// Take the file as a raw disk, whatever its content.
     #[arg(long, requires = "file", value_name = "raw", value_parser = ["raw"])]
     format: Option<String>,
+    /// The firmware of the VMs from it [default: as an OVA describes; else bios].
+    #[arg(long, value_enum, value_name = "FIRMWARE", conflicts_with = "vm")]
+    firmware: Option<FirmwareKind>,
     /// Pool for a replica of the file; up to three [default: those with the most room on two nodes].
     #[arg(long = "pool", value_name = "NODE:POOL", requires = "file")]
     pools: Vec<String>,
@@ -81,7 +85,7 @@ pub(crate) struct AddImageArgs {
 pub(crate) async fn run(context: &CliContext, verb: ImageSubcommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        ImageSubcommand::Add(AddImageArgs { name, file, vm, volume, iso, format, pools, notes, yes }) => {
+        ImageSubcommand::Add(AddImageArgs { name, file, vm, volume, iso, format, firmware, pools, notes, yes }) => {
             if let Some((kind, source)) =
                 vm.as_ref().map(|vm| ("VM", vm)).or(volume.as_ref().map(|it| ("volume", it))).filter(|_| !yes)
             {
@@ -96,11 +100,17 @@ pub(crate) async fn run(context: &CliContext, verb: ImageSubcommand) -> Result<(
                 Some(vm) => client.volumes().await?.into_iter().filter(|it| it.vm.as_ref() == Some(vm)).collect(),
                 None => Vec::new(),
             };
-            let request = AddImage { name: name.clone(), volume, iso, vm, notes, managed_by: String::new() };
+            let uefi = firmware == Some(FirmwareKind::Uefi);
+            let mut request = AddImage { name: name.clone(), volume, iso, vm, notes, uefi, ..AddImage::default() };
             if let Some(file) = file {
                 let pools = select_named_pools(client, &pools).await?;
-                let (job, disk) = begin_image_import(client, request, (&file, format.is_some()), pools).await?;
-                Box::pin(send_and_follow(client, job, &[Some(disk)])).await?;
+                let source = ImageSource::find(&file, format.is_some()).await?;
+                if firmware.is_none() || uefi {
+                    request = source.with_firmware(request);
+                }
+                source.described.iter().for_each(note_dropped_settings);
+                let (request, disk) = source.open(request, pools).await?;
+                Box::pin(send_and_follow(client, client.import_image(&request).await?, &[Some(disk)])).await?;
             } else {
                 client.add_image(&request).await?;
             }
@@ -164,6 +174,8 @@ fn details(image: &ImageView) -> String {
         ("volumes", image.volumes.join(", ")),
         ("pools", image.pools.join(", ")),
     ];
+    let uefi = if image.secure_boot { "UEFI with Secure Boot" } else { "UEFI" };
+    rows.extend(image.uefi.then(|| ("firmware", uefi.to_owned())));
     if let Some(vm) = &image.template {
         rows.extend([("memory", mib(vm.memory_mib())), ("vcpus", vm.vcpus().to_string())]);
         rows.extend(vm.nics.iter().map(|nic| ("nic", describe_nic_request(nic))));

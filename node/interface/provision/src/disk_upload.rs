@@ -2,12 +2,12 @@
 
 use std::{env, path::PathBuf, time::Duration};
 
-use pollux_api::{AddImage, ApiError, ErrorCode, ImportExportJobView, ImportImage};
+use pollux_api::{ApiError, ErrorCode, ImportExportJobView};
 use pollux_http::client::ApiClient;
 use pollux_image::{
     DiskDigest, DiskStreamSender, ImageConvertError, ImportSourceError, QemuImg, QemuImgLimits, QemuImgSandboxUser,
 };
-use pollux_vm_source::{OpenDisk, SourceError, VmSource};
+use pollux_vm_source::{OpenDisk, SourceError};
 use pollux_wire::rpc_error_codes::error_chain;
 use rustix::thread::{CapabilitySet, capabilities};
 
@@ -110,32 +110,4 @@ pub async fn wait_for_job(client: &ApiClient, job: u64) -> Result<ImportExportJo
         }
         seen = Some(now);
     }
-}
-
-/// Opens a file that has one disk or an ISO, and begins its import as an image. `is_raw` accepts any content.
-///
-/// # Errors
-/// The file is refused, or the cluster refuses the image.
-pub async fn begin_image_import(
-    client: &ApiClient,
-    image: AddImage,
-    (location, is_raw): (&str, bool),
-    pools: Vec<String>,
-) -> Result<(ImportExportJobView, OpenDisk), ApiError> {
-    let opening = async {
-        let source = VmSource::open(image_tool(), location, None).await?;
-        if source.vm.disks.len() != 1 {
-            return Ok(None);
-        }
-        let Some(disk) = source.find_disk(0, None, is_raw).await? else { return Ok(None) };
-        let disk = disk.open().await?;
-        disk.verify().await.map(|()| Some(disk))
-    };
-    let disk = Box::pin(opening).await.map_err(source_error)?.ok_or_else(|| {
-        ApiError::new(ErrorCode::InvalidImage, format!("{location} does not have exactly one disk"))
-            .todo("import it with `pollux vm import`, and make that VM a template with `pollux image add NAME --vm VM`")
-    })?;
-    let image = AddImage { iso: image.iso || disk.image.is_iso(), ..image };
-    let request = ImportImage { image, size_bytes: disk.image.size(), pools, source: location.to_owned() };
-    Ok((client.import_image(&request).await?, disk))
 }

@@ -11,7 +11,8 @@ use pollux_http::client::ApiClient;
 use tokio::time::Instant;
 
 use crate::{
-    disk_upload::{begin_image_import, send_disks, wait_for_job},
+    disk_upload::{send_disks, wait_for_job},
+    image_source::ImageSource,
     resources::{Site, VmResource},
     step::{Action, Request, ResourceKind, Step, check_admin},
     vm_plan::rights,
@@ -70,7 +71,10 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
         (Action::Create, ResourceKind::Image) => {
             let image = &site.images[&name];
             let request = AddImage { name, notes: image.notes.clone(), managed_by, ..AddImage::default() };
-            let (job, disk) = begin_image_import(client, request, (&image.file, false), image.pools.clone()).await?;
+            let source = ImageSource::find(&image.file, false).await?;
+            let request = source.with_firmware(request);
+            let (request, disk) = source.open(request, image.pools.clone()).await?;
+            let job = client.import_image(&request).await?;
             send_disks(client, job.id, &[Some(disk)], wait_for_job(client, job.id)).await
         }
         (Action::Create, ResourceKind::Volume) => {

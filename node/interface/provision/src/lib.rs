@@ -9,12 +9,14 @@
 pub mod connection;
 pub mod disk_upload;
 mod execute;
+mod image_source;
 mod plan;
 mod resources;
 mod step;
 mod vm_plan;
 
 pub use execute::{delete_vm, delete_volume, execute, set_power};
+pub use image_source::ImageSource;
 pub use plan::{PlanOptions, plan};
 pub use resources::{ImageResource, Site, VmResource, VolumeResource};
 pub use step::{Action, ResourceKind, Step};

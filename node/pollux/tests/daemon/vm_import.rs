@@ -67,6 +67,11 @@ fn an_ova_becomes_a_whole_vm() {
     let created =
         cluster.run(&format!("vm create one --image {}/one.ova --no-cloud-init --no-start", cluster.dir().display()));
     assert!(created.success().err.contains("ignores what the OVA asks for: UEFI, 2 vCPUs"));
+
+    let added = cluster.run(&format!("image add one {}/one.ova", cluster.dir().display())).success();
+    assert!(added.err.contains("2 vCPUs") && added.err.contains("not carried over: USB devices"), "{}", added.err);
+    assert!(cluster.json("vm create uefi --from one --no-cloud-init --no-start")["firmware"].is_string());
+    assert!(cluster.json("vm create bios --from one --firmware bios --no-cloud-init --no-start")["firmware"].is_null());
 }
 
 #[test]

@@ -17,7 +17,8 @@ impl StateMachineProptestDriver {
         let (of, size) = image.map_or((volume, GIB), |it| (it.id, it.size));
         let (name, cookie, expires) = (format!("image{}", action.vm), [action.variant % 4; 32], NOON + 200);
         let add_image = |volumes, vm| {
-            ImageCommand::AddImage { name: name.clone(), volumes, vm, annotations: Default::default() }.into()
+            ImageCommand::AddImage { name: name.clone(), volumes, vm, annotations: Default::default(), uefi: None }
+                .into()
         };
         let (own, pools) = (format!("clone{}", action.variant % 8), vec![PoolId(action.node)]);
         let command = match action.kind - TEAMS_START {

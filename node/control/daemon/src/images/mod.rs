@@ -9,8 +9,9 @@ use pollux_api::{
 };
 use pollux_http::{Images, caller};
 use pollux_state::{
-    ClusterState, ImageCommand, VolumeCommand,
-    image::Image,
+    ClusterState, Command, ImageCommand, VolumeCommand,
+    id::VmId,
+    image::{Image, ImageUefi},
     vm::{AttachedDisk, DiskRole},
 };
 
@@ -60,8 +61,7 @@ impl Images for DaemonApiService {
         let mut commands: Vec<_> =
             disks.map(|it| VolumeCommand::SetSerial { volume: it.id, serial: it.serial() }.into()).collect();
         let ids: Vec<_> = volumes.iter().map(|disk| disk.volume).collect();
-        let annotations = annotations_from_api(&[], &request.notes, request.managed_by);
-        commands.push(ImageCommand::AddImage { name: request.name.clone(), volumes, vm, annotations }.into());
+        commands.push(add_command(&request, volumes, vm));
         dry_run_commands(&self.0, &state, &commands)?;
         Box::pin(self.resync_replicas(&ids)).await?;
         for command in commands {
@@ -120,6 +120,13 @@ impl DaemonApiService {
     }
 }
 
+/// The command that turns these volumes, of this VM if any, into the image of `request`.
+pub(crate) fn add_command(request: &AddImage, volumes: Vec<AttachedDisk>, vm: Option<VmId>) -> Command {
+    let annotations = annotations_from_api(&[], &request.notes, request.managed_by.clone());
+    let uefi = (request.uefi || request.secure_boot).then_some(ImageUefi { secure_boot: request.secure_boot });
+    ImageCommand::AddImage { name: request.name.clone(), volumes, vm, annotations, uefi }.into()
+}
+
 fn find_image<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Image, ApiError> {
     let names = || state.images.named.keys().map(String::as_str);
     let found = state.images.named.get(name).map(|image| &**image);
@@ -153,6 +160,8 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
         volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
         pools,
         template,
+        uefi: image.uefi.is_some(),
+        secure_boot: image.uefi.is_some_and(|uefi| uefi.secure_boot),
         notes: image.annotations.notes.clone(),
         managed_by: image.annotations.managed_by.clone(),
         created: image.created,

@@ -187,7 +187,7 @@ pub(crate) struct CreateVmArgs {
 
 /// Firmware that boots a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum FirmwareKind {
+pub(crate) enum FirmwareKind {
     /// QEMU's BIOS.
     Bios,
     /// UEFI.
@@ -389,6 +389,9 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateV
     }
     let needs_uefi = if vm.windows { Some("--windows") } else { vm.has_secure_boot().then_some("Secure Boot") };
     let firmware = firmware(given_firmware, needs_uefi)?;
+    // A request cannot tell `bios` from the default, which an image overrides.
+    let overrides_image = flags.first.from.is_some() && given_firmware == Some(Firmware::Bios);
+    let firmware = if overrides_image { Firmware::SeaBios } else { firmware };
     let discs = if flags.first.isos.is_empty() { vm.discs } else { Vec::new() };
     Ok(CreateVm { firmware, discs, start: vm.start && !flags.no_start, node: flags.node.or(vm.node), ..vm })
 }

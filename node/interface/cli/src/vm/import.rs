@@ -8,7 +8,7 @@ use clap::Args;
 use pollux_api::{CreateVm, DiskBus, Firmware, ImportMachine, StreamedDisk, size::memory_mib};
 use pollux_display::vm::describe_nic_request;
 use pollux_provision::disk_upload::{image_tool, source_error};
-use pollux_vm_source::{DiskSource, OpenDisk, VmSource};
+use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm};
 
 use super::{create::FirmwareKind, from_image::suggest_name, protect::ProtectionKind};
 use crate::{
@@ -240,5 +240,28 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
             "--image takes only the disk, and ignores what the OVA asks for: {}. `pollux vm import` keeps that.",
             ignored.join(", ")
         ));
+    }
+}
+
+/// Names the settings of a described VM that an image of its disk does not keep.
+pub(crate) fn note_dropped_settings(vm: &SourceVm) {
+    let needs_sata = vm.disks.iter().any(|disk| !disk.bus.implies_virtio_blk(vm.windows));
+    let settings = [
+        vm.vcpus.map(|vcpus| format!("{vcpus} vCPUs")),
+        vm.memory_mib.map(|memory| format!("{} of memory", mib(memory))),
+        (!vm.nics.is_empty()).then(|| "its NICs".to_owned()),
+        vm.tpm.then(|| "its TPM".to_owned()),
+        vm.windows.then(|| "the settings for Windows".to_owned()),
+        needs_sata.then(|| "a disk that is not virtio".to_owned()),
+    ];
+    let dropped: Vec<_> = settings.into_iter().flatten().collect();
+    if !dropped.is_empty() {
+        note(&format!(
+            "the image keeps only the disk and the firmware, and not: {}. A template from `pollux vm import` keeps that.",
+            dropped.join(", ")
+        ));
+    }
+    for warning in translate::not_carried_over(translate::described_losses(vm)) {
+        note(&printable(&warning));
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn translate(
     bridges: &BTreeSet<String>,
 ) -> Result<Translated, CliError> {
     let old = &source.vm;
-    let mut lost = old.unsupported.clone();
+    let mut lost = described_losses(old);
     if let Some((number, _)) = flags.disks.iter().find(|(number, _)| !(1..=old.disks.len()).contains(number)) {
         return Err(CliError::usage(format!("--disk {number}: the VM has {} disks, counted from 1", old.disks.len())));
     }
@@ -63,12 +63,6 @@ pub(super) fn translate(
         buses.push(if is_virtio { DiskBus::Virtio } else { DiskBus::Sata });
     }
     let uefi = flags.firmware.map_or(old.uefi, |it| Firmware::from(it) == Firmware::Uefi);
-    if old.uefi {
-        lost.push("its UEFI variables; the firmware looks for BOOTX64.EFI and Debian's boot loader".to_owned());
-    }
-    if old.tpm {
-        lost.push("the content of its TPM; suspend BitLocker first, or have the recovery key ready".to_owned());
-    }
     let mut notes = old.notes.replace(|letter: char| letter.is_control() && letter != '\n', "");
     if notes.len() > NOTES_MAX {
         notes.truncate(notes.floor_char_boundary(NOTES_MAX));
@@ -99,13 +93,7 @@ pub(super) fn translate(
     };
     let has_sata_disks = buses.contains(&DiskBus::Sata);
     vm.set_buses(buses);
-    if !old.unknown_settings.is_empty() {
-        let keys: Vec<_> = old.unknown_settings.iter().take(UNKNOWN_SETTINGS_MAX).map(String::as_str).collect();
-        let rest = old.unknown_settings.len() - keys.len();
-        let more = if rest > 0 { format!(", and {rest} more") } else { String::new() };
-        lost.push(format!("these settings, which Pollux does not know: {}{more}", keys.join(", ")));
-    }
-    let mut warnings: Vec<_> = lost.into_iter().map(|what| format!("not carried over: {what}")).collect();
+    let mut warnings = not_carried_over(lost);
     for file in flags.disks.iter().filter_map(|(_, file)| file.as_ref()) {
         warnings.push(format!("make sure that no VM writes to {} during the import", file.display()));
     }
@@ -116,6 +104,28 @@ pub(super) fn translate(
         warnings.push(WINDOWS_ON_SATA.to_owned());
     }
     Ok(Translated { vm, uuid: old.uuid.clone().filter(|_| !flags.new_identity), disks, warnings })
+}
+
+/// The parts of a described VM that no import keeps.
+pub(super) fn described_losses(vm: &SourceVm) -> Vec<String> {
+    let mut lost = vm.unsupported.clone();
+    if vm.uefi {
+        lost.push("its UEFI variables; the firmware looks for BOOTX64.EFI and Debian's boot loader".to_owned());
+    }
+    if vm.tpm {
+        lost.push("the content of its TPM; suspend BitLocker first, or have the recovery key ready".to_owned());
+    }
+    if !vm.unknown_settings.is_empty() {
+        let keys: Vec<_> = vm.unknown_settings.iter().take(UNKNOWN_SETTINGS_MAX).map(String::as_str).collect();
+        let rest = vm.unknown_settings.len() - keys.len();
+        let more = if rest > 0 { format!(", and {rest} more") } else { String::new() };
+        lost.push(format!("these settings, which Pollux does not know: {}{more}", keys.join(", ")));
+    }
+    lost
+}
+
+pub(super) fn not_carried_over(lost: Vec<String>) -> Vec<String> {
+    lost.into_iter().map(|what| format!("not carried over: {what}")).collect()
 }
 
 /// The text in lower case, with one dash for each run of other characters.
