@@ -126,6 +126,8 @@ pub const STABLE_REPLICAS_SINCE: u32 = 8;
 pub const DISK_LAYOUTS_SINCE: u32 = 8;
 /// The level from which an image records the firmware that it needs.
 pub const IMAGE_FIRMWARE_SINCE: u32 = 8;
+/// The level from which a rename keeps track of the volumes that were created with a VM.
+pub const OWN_VOLUMES_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.

@@ -59,6 +59,7 @@ pub mod node;
 pub mod notifications;
 pub mod operation;
 pub mod outage_event_dedup;
+pub mod own_volumes;
 pub mod placement;
 pub mod rebuild;
 pub mod recycle_bin;

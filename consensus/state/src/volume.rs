@@ -106,6 +106,9 @@ pub struct Volume {
     /// The position in the log at which a user last moved or removed one of its replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placed_by_user: Option<u64>,
+    /// The VM that it was named after, until one of the two was renamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_after: Option<VmId>,
 }
 
 fn is_zero(count: &u8) -> bool {

@@ -71,6 +71,22 @@ pub(crate) fn unknown() -> Value {
     Value::Ext(0, vec![0])
 }
 
+/// True if the value, or a part of it, is known only after the change.
+pub(crate) fn has_unknown(value: &Value) -> bool {
+    if let Some(items) = value.as_array() {
+        return items.iter().any(has_unknown);
+    }
+    if let Some(fields) = value.as_map() {
+        return fields.iter().any(|(_, field)| has_unknown(field));
+    }
+    value.is_ext()
+}
+
+/// True for null, an empty list and an empty text, which all mean the same for a new object.
+pub(crate) fn is_empty(value: &Value) -> bool {
+    value.is_nil() || value.as_array().is_some_and(Vec::is_empty) || value.as_str() == Some("")
+}
+
 /// `None`: the object does not exist.
 pub(crate) fn decode(value: Option<DynamicValue>) -> Result<Option<Values>, rmpv::decode::Error> {
     let Some(DynamicValue { msgpack }) = value else { return Ok(None) };
@@ -85,9 +101,9 @@ pub(crate) fn encode(values: Option<Values>) -> Result<Option<DynamicValue>, rmp
     Ok(Some(DynamicValue { msgpack }))
 }
 
-/// Reads the values that are set. Only computed ones are still unknown when a change is applied.
+/// Reads the values that are set and known. When a change is applied, only computed ones are still unknown.
 pub(crate) fn parse<T: DeserializeOwned>(values: &Values) -> Result<T, ApiError> {
-    let set: BTreeMap<_, _> = values.iter().filter(|(_, value)| !value.is_nil() && !value.is_ext()).collect();
+    let set: BTreeMap<_, _> = values.iter().filter(|(_, value)| !value.is_nil() && !has_unknown(value)).collect();
     serde_json::to_value(set).and_then(serde_json::from_value).map_err(|error| ApiError::invalid(error.to_string()))
 }
 

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use pollux_api::ApiError;
 use pollux_http::client::ApiClient;
-use pollux_provision::{ImageResource, Site};
+use pollux_provision::{ImageResource, Replaced, Site, check_deletable};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -51,6 +51,12 @@ impl Kind for Image {
 
     async fn read(&self, client: &ApiClient, name: &str, _: &Values) -> Result<Values, ApiError> {
         from_json(json!({ "id": name, "name": name, "size_bytes": client.image(name).await?.size_bytes }))
+    }
+
+    async fn check_destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<Replaced, ApiError> {
+        client.image(name).await?;
+        check_deletable(client, &[]).await?;
+        Ok(Replaced::Image(name.to_owned()))
     }
 
     async fn destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<(), ApiError> {

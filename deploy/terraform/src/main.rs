@@ -5,6 +5,7 @@
 mod attributes;
 mod image;
 mod messages;
+mod plan_check;
 mod plugin_server;
 mod provider;
 mod resource;

@@ -85,6 +85,15 @@ pub(crate) struct SchemaResponse {
     pub provider: Option<Schema>,
     #[prost(btree_map = "string, message", tag = "2")]
     pub resources: BTreeMap<String, Schema>,
+    #[prost(message, optional, tag = "6")]
+    pub capabilities: Option<ServerCapabilities>,
+}
+
+#[derive(PartialEq, Message)]
+pub(crate) struct ServerCapabilities {
+    /// The provider is also asked to plan the destruction of an object.
+    #[prost(bool, tag = "1")]
+    pub plan_destroy: bool,
 }
 
 #[derive(Message)]
@@ -155,6 +164,8 @@ pub(crate) struct PlanResponse {
     pub requires_replace: Vec<AttributePath>,
     #[prost(bytes, tag = "3")]
     pub private: Vec<u8>,
+    #[prost(message, repeated, tag = "4")]
+    pub diagnostics: Vec<Diagnostic>,
 }
 
 #[derive(Message)]

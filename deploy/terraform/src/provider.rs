@@ -15,9 +15,10 @@ use crate::{
     messages::{
         ApplyResponse, AttributePath, ChangeRequest, ConfigureRequest, ConfigureResponse, Diagnostic, ImportRequest,
         ImportResponse, PathStep, PlanResponse, ReadRequest, SEVERITY_ERROR, SEVERITY_WARNING, SchemaResponse,
-        StateResponse, UpgradeRequest,
+        ServerCapabilities, StateResponse, UpgradeRequest,
     },
-    resource::{Kind, name_of},
+    plan_check::{Objection, PlanChecker},
+    resource::{ApplyFailure, Kind, name_of},
     vm::Vm,
     volume::Volume,
 };
@@ -60,6 +61,7 @@ impl Call {
 #[derive(Default)]
 pub(crate) struct Provider {
     client: OnceLock<ApiClient>,
+    checker: PlanChecker,
 }
 
 #[derive(Deserialize)]
@@ -76,7 +78,7 @@ impl Provider {
             Call::Configure => self.configure(ConfigureRequest::decode(request)?).await?.encode_to_vec(),
             Call::Upgrade => upgrade(UpgradeRequest::decode(request)?)?.encode_to_vec(),
             Call::Read => self.read(ReadRequest::decode(request)?).await?.encode_to_vec(),
-            Call::Plan => plan(ChangeRequest::decode(request)?)?.encode_to_vec(),
+            Call::Plan => self.plan(ChangeRequest::decode(request)?).await?.encode_to_vec(),
             Call::Apply => self.apply(ChangeRequest::decode(request)?).await?.encode_to_vec(),
             Call::Import => self.import(ImportRequest::decode(request)?).await?.encode_to_vec(),
             Call::Acknowledge => Vec::new(),
@@ -100,23 +102,69 @@ impl Provider {
 
     async fn read(&self, ReadRequest { type_name, state, private }: ReadRequest) -> Result<StateResponse> {
         let prior = decode(state)?.unwrap_or_default();
-        let (state, diagnostics) = match kind(&type_name)?.refresh(self.client()?, prior.clone()).await {
+        let kind = kind(&type_name)?;
+        let (state, diagnostics) = match kind.refresh(self.client()?, prior.clone()).await {
             Ok(actual) => (actual, Vec::new()),
             Err(error) => (Some(prior), report(error)),
         };
+        state.iter().for_each(|state| self.checker.remember(kind, name_of(state), state));
         Ok(StateResponse { state: encode(state)?, diagnostics, private })
     }
 
+    async fn plan(&self, request: ChangeRequest) -> Result<PlanResponse> {
+        let kind = kind(&request.type_name)?;
+        let client = self.client()?;
+        let prior = decode(request.prior)?;
+        let mut planned = decode(request.wanted)?;
+        let is_imported = request.private == IMPORTED;
+        let replaced_by = planned.as_mut().map(|planned| kind.plan(prior.as_ref(), planned, is_imported));
+        let replaced_by = replaced_by.unwrap_or_default();
+
+        let checked = match (&prior, &planned) {
+            (Some(prior), Some(planned)) if !replaced_by.is_empty() => {
+                // Terraform goes on to plan the new object.
+                self.checker.remember(kind, name_of(planned), prior);
+                Ok(())
+            }
+            (Some(prior), Some(planned)) if prior != planned => {
+                Box::pin(self.checker.check_update(client, kind, prior, planned)).await
+            }
+            (None, Some(planned)) => Box::pin(self.checker.check_create(client, kind, planned)).await,
+            (Some(prior), None) => self.checker.check_destroy(client, kind, prior).await,
+            (Some(_), Some(_)) | (None, None) => Ok(()),
+        };
+        let diagnostics = match checked {
+            Ok(()) => Vec::new(),
+            Err(Objection::Error(error)) => report(error),
+            Err(Objection::Warning(error)) => {
+                let summary = format!("this change may fail: {}", error.message);
+                vec![Diagnostic { severity: SEVERITY_WARNING, summary, detail: error.todo }]
+            }
+        };
+        let path = |name: &str| AttributePath { steps: vec![PathStep { attribute_name: name.into() }] };
+        let requires_replace = replaced_by.into_iter().map(path).collect();
+        Ok(PlanResponse { planned: encode(planned)?, requires_replace, private: request.private, diagnostics })
+    }
+
     async fn apply(&self, request: ChangeRequest) -> Result<ApplyResponse> {
-        let (kind, client, prior) = (kind(&request.type_name)?, self.client()?, decode(request.prior)?);
+        let kind = kind(&request.type_name)?;
+        let client = self.client()?;
+        let prior = decode(request.prior)?;
         let result = match (&prior, decode(request.wanted)?) {
-            (_, Some(planned)) => kind.apply(client, planned, prior.is_none()).await.map(Some),
-            (Some(prior), None) => kind.destroy(client, name_of(prior), prior).await.map(|()| None),
+            (None, Some(planned)) => Box::pin(kind.create(client, planned)).await.map(Some),
+            (Some(prior), Some(planned)) => {
+                Box::pin(kind.update(client, prior, planned)).await.map(Some).map_err(Into::into)
+            }
+            (Some(prior), None) => kind.destroy(client, name_of(prior), prior).await.map(|()| None).map_err(Into::into),
             (None, None) => Ok(None),
         };
         Ok(match result {
             Ok(state) => ApplyResponse { state: encode(state)?, ..ApplyResponse::default() },
-            Err(error) => ApplyResponse { state: encode(prior)?, private: request.private, diagnostics: report(error) },
+            Err(ApplyFailure { error, created }) => ApplyResponse {
+                state: encode(created.or(prior))?,
+                private: request.private,
+                diagnostics: report(error),
+            },
         })
     }
 
@@ -148,20 +196,16 @@ fn schemas() -> SchemaResponse {
         AttributeSpec("key", Type::Text, Usage::Optional, key),
     ];
     let resources = RESOURCES.map(|(name, kind)| (name.to_owned(), schema(kind.noun(), kind.attributes())));
-    SchemaResponse { provider: Some(schema("A Pollux cluster", attributes)), resources: resources.into() }
+    SchemaResponse {
+        provider: Some(schema("A Pollux cluster", attributes)),
+        resources: resources.into(),
+        capabilities: Some(ServerCapabilities { plan_destroy: true }),
+    }
 }
 
 fn upgrade(request: UpgradeRequest) -> Result<StateResponse> {
     let stored = serde_json::from_slice(&request.raw_state.unwrap_or_default().json)?;
     Ok(StateResponse { state: encode(Some(kind(&request.type_name)?.complete(stored)))?, ..StateResponse::default() })
-}
-
-fn plan(request: ChangeRequest) -> Result<PlanResponse> {
-    let (kind, prior, mut planned) = (kind(&request.type_name)?, decode(request.prior)?, decode(request.wanted)?);
-    let replaced_by = planned.iter_mut().flat_map(|it| kind.plan(prior.as_ref(), it, request.private == IMPORTED));
-    let path = |name: &str| AttributePath { steps: vec![PathStep { attribute_name: name.into() }] };
-    let requires_replace = replaced_by.map(path).collect();
-    Ok(PlanResponse { planned: encode(planned)?, requires_replace, private: request.private })
 }
 
 async fn new_client(Config { cluster, key }: Config, warn: impl FnOnce(String)) -> Result<ApiClient, ApiError> {

@@ -1,12 +1,12 @@
 //! The life cycle that all resources share.
 
 use async_trait::async_trait;
-use pollux_api::{ApiError, ErrorCode, ErrorKind};
+use pollux_api::{ApiError, ErrorCode};
 use pollux_http::client::ApiClient;
-use pollux_provision::{Action, PlanOptions, Site, execute, plan};
+use pollux_provision::{Action, PlanOptions, Replaced, Site, Step, execute, found, plan};
 use rmpv::Value;
 
-use crate::attributes::{AttributeSpec, Usage, Values, refreshed, unknown};
+use crate::attributes::{AttributeSpec, Usage, Values, has_unknown, is_empty, refreshed, unknown};
 
 /// A kind of object in the cluster.
 #[async_trait]
@@ -19,10 +19,34 @@ pub(crate) trait Kind: Sync {
     /// A site with only this object.
     fn site(&self, values: &Values) -> Result<Site, ApiError>;
 
-    /// The attributes that the cluster knows. In `prior`, a computed value is unknown while the object is new.
+    /// The attributes that the cluster knows. `prior` is empty for an import, and lacks computed values while the object
+    /// is new.
     async fn read(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<Values, ApiError>;
 
+    /// Marks the computed values that an update changes. The others must stay known: an unknown value replaces every VM
+    /// whose user data uses it.
+    fn mark_changing(&self, _prior: &Values, _planned: &mut Values) {}
+
+    /// Adds the results of an update to the values with which the object is read afterwards.
+    fn record_update(&self, _steps: &[Step], _values: &mut Values) {}
+
+    /// Checks that the object can be destroyed, and returns what would be gone.
+    async fn check_destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<Replaced, ApiError>;
+
     async fn destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<(), ApiError>;
+}
+
+/// A change that has failed.
+pub(crate) struct ApplyFailure {
+    pub(crate) error: ApiError,
+    /// The state of a new object that exists all the same. Terraform replaces it in its next run.
+    pub(crate) created: Option<Values>,
+}
+
+impl From<ApiError> for ApplyFailure {
+    fn from(error: ApiError) -> Self {
+        Self { error, created: None }
+    }
 }
 
 pub(crate) fn name_of(values: &Values) -> &str {
@@ -30,7 +54,7 @@ pub(crate) fn name_of(values: &Values) -> &str {
 }
 
 impl dyn Kind {
-    fn names_of(&self, usages: &[Usage]) -> Vec<&'static str> {
+    pub(crate) fn names_of(&self, usages: &[Usage]) -> Vec<&'static str> {
         self.attributes().into_iter().filter(|it| usages.contains(&it.2)).map(|it| it.0).collect()
     }
 
@@ -39,59 +63,120 @@ impl dyn Kind {
         self.attributes().into_iter().map(|it| (it.0.to_owned(), values.remove(it.0).unwrap_or(Value::Nil))).collect()
     }
 
-    /// `None`: the object does not exist.
-    pub(crate) async fn refresh(&self, client: &ApiClient, mut values: Values) -> Result<Option<Values>, ApiError> {
-        let actual = match self.read(client, name_of(&values), &values).await {
-            Err(error) if error.kind == ErrorKind::NotFound && error.code != ErrorCode::RouteNotFound => {
-                return Ok(None);
-            }
-            found => found?,
-        };
+    /// The object as it is now; `None` if it does not exist.
+    pub(crate) async fn refresh(&self, client: &ApiClient, prior: Values) -> Result<Option<Values>, ApiError> {
+        let Some(actual) = found(self.read(client, name_of(&prior), &prior).await)? else { return Ok(None) };
         let computed = self.names_of(&[Usage::Computed]);
+        let mut as_written = prior;
+        let mut drift = Values::new();
         for (name, actual) in actual {
-            let prior = values.entry(name.clone()).or_insert(Value::Nil);
-            *prior = if computed.contains(&name.as_str()) { actual } else { refreshed(prior, actual) };
+            let written = as_written.entry(name.clone()).or_insert(Value::Nil);
+            if computed.contains(&name.as_str()) {
+                *written = actual;
+                continue;
+            }
+            let actual = refreshed(written, actual);
+            if actual != *written {
+                drift.insert(name, actual);
+            }
         }
-        Ok(Some(values))
+        // The cluster spells many values in its own way. They have drifted only if applying them would change something.
+        if !drift.is_empty() && !self.steps(client, &as_written).await.is_ok_and(|steps| steps.is_empty()) {
+            as_written.extend(drift);
+        }
+        Ok(Some(as_written))
+    }
+
+    async fn steps(&self, client: &ApiClient, values: &Values) -> Result<Vec<Step>, ApiError> {
+        Box::pin(plan(client, &self.site(values)?, PlanOptions::default())).await
     }
 
     /// Marks the values that the change decides, and returns the attributes because of which it replaces the object.
     ///
     /// An imported object adopts the attributes that the cluster does not keep.
     pub(crate) fn plan(&self, prior: Option<&Values>, values: &mut Values, is_imported: bool) -> Vec<&'static str> {
-        let mut changing = self.names_of(&[Usage::Computed]);
-        let mut replaced_by = Vec::new();
-        if let Some(prior) = prior {
-            let is_adopted = |name: &str| is_imported && prior.get(name) == Some(&Value::Nil);
-            replaced_by = self.names_of(&[Usage::Identity, Usage::AtCreation]);
-            replaced_by.retain(|name| prior.get(*name) != values.get(*name) && !is_adopted(name));
-            changing.retain(|name| prior != values && !["id", "own_volumes"].contains(name));
+        let Some(prior) = prior else {
+            values.extend(self.names_of(&[Usage::Computed]).into_iter().map(|name| (name.to_owned(), unknown())));
+            values.insert("id".to_owned(), values.get("name").cloned().unwrap_or_else(unknown));
+            return Vec::new();
+        };
+        let replaces = |name: &&str| {
+            let [old, new] = [prior, &*values].map(|values| values.get(*name).unwrap_or(&Value::Nil));
+            let is_adopted = is_imported && old.is_nil();
+            let is_same = old == new || is_empty(old) && is_empty(new);
+            !is_same && !is_adopted
+        };
+        let replaced_by = self.names_of(&[Usage::Identity, Usage::AtCreation]).into_iter().filter(replaces).collect();
+        if prior != values {
+            self.mark_changing(prior, values);
         }
-        values.extend(changing.into_iter().map(|name| (name.to_owned(), unknown())));
         replaced_by
     }
 
-    /// Creates or changes the object, and fills in the unknown values.
-    pub(crate) async fn apply(&self, client: &ApiClient, mut values: Values, is_new: bool) -> Result<Values, ApiError> {
-        let (site, name) = (self.site(&values)?, name_of(&values).to_owned());
-        let mut steps = plan(client, &site, PlanOptions::default()).await?;
-        if is_new && !steps.iter().any(|step| step.action == Action::Create) {
-            let error = ApiError::new(ErrorCode::AlreadyExists, format!("{} {name} exists already", self.noun()));
-            return Err(error.todo(format!("choose another name, or import it with the ID {name}")));
+    /// Creates the object, and fills in the unknown values.
+    pub(crate) async fn create(&self, client: &ApiClient, planned: Values) -> Result<Values, ApplyFailure> {
+        let name = name_of(&planned).to_owned();
+        let mut steps = self.steps(client, &planned).await?;
+        if !steps.iter().any(|step| step.action == Action::Create) {
+            return Err(self.already_exists(&name).into());
         }
-        if steps.iter().all(|step| step.error.is_none()) {
-            execute(client, &site, &mut steps, |_| {}).await;
-        }
-        steps.into_iter().find_map(|step| step.error).map_or(Ok(()), Err)?;
-        for (name, actual) in self.read(client, &name, &values).await? {
-            if let Some(value) = values.get_mut(&name).filter(|value| value.is_ext()) {
-                *value = actual;
+        first_error(&steps)?;
+        let executed = self.execute(client, &planned, &mut steps).await;
+        let mut actual = self.read(client, &name, &planned).await;
+        if let (Ok(()), Ok(created)) = (&executed, &actual) {
+            // A template has settings that a request cannot turn off. If this fails, the next plan shows them.
+            let values = filled_in(planned.clone(), created);
+            if let Ok(mut rest) = self.steps(client, &values).await
+                && !rest.is_empty()
+                && self.execute(client, &values, &mut rest).await.is_ok()
+            {
+                actual = self.read(client, &name, &values).await;
             }
         }
-        Ok(values)
+
+        match (executed, actual) {
+            (Ok(()), Ok(actual)) => Ok(filled_in(planned, &actual)),
+            (Ok(()), Err(error)) => Err(ApplyFailure { error, created: Some(filled_in(planned, &Values::new())) }),
+            (Err(error), Ok(actual)) if error.code != ErrorCode::AlreadyExists => {
+                Err(ApplyFailure { error, created: Some(filled_in(planned, &actual)) })
+            }
+            (Err(error), _) => Err(error.into()),
+        }
+    }
+
+    /// Changes the object, and fills in the unknown values.
+    pub(crate) async fn update(&self, client: &ApiClient, prior: &Values, planned: Values) -> Result<Values, ApiError> {
+        let mut known = filled_in(planned.clone(), prior);
+        let mut steps = self.steps(client, &known).await?;
+        self.execute(client, &known, &mut steps).await?;
+        self.record_update(&steps, &mut known);
+        Ok(filled_in(planned, &self.read(client, name_of(&known), &known).await?))
+    }
+
+    async fn execute(&self, client: &ApiClient, values: &Values, steps: &mut [Step]) -> Result<(), ApiError> {
+        first_error(steps)?;
+        Box::pin(execute(client, &self.site(values)?, steps, |_| {})).await;
+        first_error(steps)
+    }
+
+    pub(crate) fn already_exists(&self, name: &str) -> ApiError {
+        ApiError::new(ErrorCode::AlreadyExists, format!("{} {name} exists already", self.noun()))
+            .todo(format!("choose another name, or import it with the ID {name}"))
     }
 
     pub(crate) async fn import(&self, client: &ApiClient, name: &str) -> Result<Values, ApiError> {
         Ok(self.complete(self.read(client, name, &Values::new()).await?))
     }
+}
+
+fn first_error(steps: &[Step]) -> Result<(), ApiError> {
+    steps.iter().find_map(|step| step.error.clone()).map_or(Ok(()), Err)
+}
+
+/// Replaces the unknown values by those of `source`, or by null.
+pub(crate) fn filled_in(mut values: Values, source: &Values) -> Values {
+    for (name, value) in values.iter_mut().filter(|(_, value)| has_unknown(value)) {
+        *value = source.get(name).cloned().unwrap_or(Value::Nil);
+    }
+    values
 }

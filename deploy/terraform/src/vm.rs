@@ -1,11 +1,12 @@
 //! `pollux_vm`.
 
 use async_trait::async_trait;
-use pollux_api::{
-    ApiError, CloudInit, CreateNic, Desired, ErrorKind, Firmware, Protection, VmView, vm_file::VmSpecFile,
-};
+use pollux_api::{ApiError, CloudInit, CreateNic, Desired, DiskBus, Firmware, Protection, VmView, vm_file::VmSpecFile};
 use pollux_http::client::ApiClient;
-use pollux_provision::{Site, VmResource, delete_vm, delete_volume};
+use pollux_provision::{
+    Replaced, ReplacedVm, Site, Step, VmResource, check_deletable, delete_vm, delete_volume, found,
+};
+use pollux_state::{id::MacAddr, own_volumes::is_named_after};
 use rmpv::Value;
 use serde::Deserialize;
 use serde_json::json;
@@ -14,14 +15,14 @@ use crate::{
     attributes::{
         AttributeSpec,
         Type::{Bool, Number, ObjectList, Text, TextList, TextSet},
-        Usage, Values, from_json, parse,
+        Usage, Values, from_json, parse, unknown,
     },
     resource::Kind,
     volume::GIB,
 };
 
 /// The attributes that are changed in place, with their keys in a VM's file.
-const FILE_KEYS: [(&str, &str); 13] = [
+const FILE_KEYS: [(&str, &str); 15] = [
     ("memory_mib", "memory"),
     ("vcpus", "vcpus"),
     ("cpu", "cpu"),
@@ -33,6 +34,8 @@ const FILE_KEYS: [(&str, &str); 13] = [
     ("protection", "protect"),
     ("nics", "nic"),
     ("volumes", "volumes"),
+    ("buses", "buses"),
+    ("boot_order", "boot-order"),
     ("tags", "tags"),
     ("notes", "notes"),
 ];
@@ -56,6 +59,8 @@ struct Config {
     disk_gib: Option<u32>,
     nics: Vec<CreateNic>,
     volumes: Vec<String>,
+    buses: Vec<DiskBus>,
+    boot_order: Vec<String>,
     tags: Vec<String>,
     notes: Option<String>,
     running: Option<bool>,
@@ -65,7 +70,7 @@ struct Config {
     ssh_keys: Vec<String>,
     user_data: String,
     ip: Vec<String>,
-    /// `None` while the VM is new, and when it is imported.
+    /// `None` until the VM is created or imported.
     own_volumes: Option<Vec<String>>,
 }
 
@@ -80,7 +85,7 @@ impl Kind for Vm {
             AttributeSpec("bridge", Text, Usage::Required, "The bridge on the hosts."),
             AttributeSpec("vlan", Number, Usage::Optional, "Its VLAN."),
             AttributeSpec("trunk", Text, Usage::Optional, "The VLANs that the guest may tag, such as 20-29."),
-            AttributeSpec("mac", Text, Usage::Optional, "Its MAC address, in lower case."),
+            AttributeSpec("mac", Text, Usage::Optional, "Its MAC address."),
             AttributeSpec("mtu", Number, Usage::Optional, "Its MTU, if not 1500."),
             AttributeSpec("model", Text, Usage::Optional, "e1000e for a guest without virtio drivers."),
         ];
@@ -110,7 +115,7 @@ impl Kind for Vm {
             ),
             AttributeSpec("memory_mib", Number, Usage::Optional, "Its memory, from its next start on."),
             AttributeSpec("vcpus", Number, Usage::Optional, "Its vCPUs, from its next start on."),
-            AttributeSpec("cpu", Text, Usage::Optional, "QEMU's CPU model."),
+            AttributeSpec("cpu", Text, Usage::Optional, "QEMU's CPU model, or a level such as x86-64-v2."),
             AttributeSpec("firmware", Text, Usage::Optional, "bios or uefi."),
             AttributeSpec("secure_boot", Bool, Usage::Optional, "UEFI Secure Boot."),
             AttributeSpec("tpm", Bool, Usage::Optional, "A TPM."),
@@ -125,7 +130,9 @@ impl Kind for Vm {
                 Usage::Optional,
                 "Its volumes, besides the disks from its image. They outlive it.",
             ),
-            AttributeSpec("tags", TextSet, Usage::Optional, "Its tags, in lower case."),
+            AttributeSpec("buses", TextList, Usage::Optional, "virtio or sata for each disk, in their order."),
+            AttributeSpec("boot_order", TextList, Usage::Optional, "The devices to try first, such as cdrom or disk2."),
+            AttributeSpec("tags", TextSet, Usage::Optional, "Its tags."),
             AttributeSpec("notes", Text, Usage::Optional, "Free text."),
             AttributeSpec(
                 "running",
@@ -172,6 +179,8 @@ impl Kind for Vm {
             protect: config.protection,
             nic: config.nics,
             volumes: config.volumes,
+            buses: config.buses,
+            boot_order: config.boot_order,
             tags: config.tags,
             notes: config.notes,
             start: config.running,
@@ -188,6 +197,7 @@ impl Kind for Vm {
             pools: config.pools,
             cloud_init: Some(cloud_init).filter(|it| *it != CloudInit::default()),
             no_cloud_init: false,
+            own_volumes: config.own_volumes,
         };
         if vm.from.is_none() && vm.cloud_init.is_some() {
             return Err(ApiError::invalid("the settings for cloud-init need an image").todo("set `image`"));
@@ -196,12 +206,9 @@ impl Kind for Vm {
     }
 
     async fn read(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<Values, ApiError> {
-        let ((vm, definition), config) =
-            (tokio::try_join!(client.vm(name), client.vm_definition(name))?, parse::<Config>(prior)?);
-        let is_new = prior.get("own_volumes").is_some_and(Value::is_ext);
-        let own = config.own_volumes.unwrap_or_else(|| {
-            all_volumes(&vm).filter(|volume| is_new && !config.volumes.contains(volume)).cloned().collect()
-        });
+        let vm = client.vm(name).await?;
+        let definition = client.vm_definition(name).await?;
+        let own = own_volumes(client, &vm, prior).await?;
         let spec = definition.spec;
         let nic = |CreateNic { bridge, vlan, trunk, mac, mtu, model }: &CreateNic| {
             let model = model.unwrap_or_default();
@@ -212,7 +219,7 @@ impl Kind for Vm {
             "name": name,
             "memory_mib": spec.memory_mib(),
             "vcpus": spec.vcpus(),
-            "cpu": config.cpu.filter(|alias| alias == "graphical").unwrap_or_else(|| spec.cpu.clone()),
+            "cpu": spec.cpu,
             "firmware": spec.firmware(),
             "secure_boot": spec.has_secure_boot(),
             "tpm": spec.has_tpm(),
@@ -222,8 +229,10 @@ impl Kind for Vm {
             "disk_gib": vm.disks.first().map(|disk| disk.size_bytes.div_ceil(GIB)),
             "nics": Vec::from_iter(spec.nics.iter().map(nic)),
             "volumes": Vec::from_iter(spec.volumes.iter().filter(|volume| !own.contains(volume))),
+            "buses": Vec::from_iter((0..spec.volumes.len()).map(|position| spec.bus(position))),
+            "boot_order": spec.boot_order,
             "tags": spec.tags,
-            "notes": config.notes.filter(|notes| notes.trim_end() == spec.notes).unwrap_or_else(|| spec.notes.clone()),
+            "notes": spec.notes,
             "running": vm.desired == Desired::Running,
             "host": vm.node.as_ref().unwrap_or(&vm.home),
             "mac_addresses": Vec::from_iter(spec.nics.iter().map(|nic| &nic.mac)),
@@ -233,18 +242,94 @@ impl Kind for Vm {
         }))
     }
 
+    fn mark_changing(&self, prior: &Values, planned: &mut Values) {
+        let changes = |planned: &Values, name: &str| prior.get(name) != planned.get(name);
+        planned.insert("restart_required".to_owned(), unknown());
+        if ["firmware", "secure_boot", "tpm", "windows"].iter().any(|name| changes(planned, name)) {
+            planned.insert("own_volumes".to_owned(), unknown());
+        }
+        if let Some(nics) = planned.get("nics").filter(|nics| !nics.is_nil() && changes(planned, "nics")) {
+            let macs = planned_macs(nics, prior.get("mac_addresses").unwrap_or(&Value::Nil));
+            planned.insert("mac_addresses".to_owned(), macs);
+        }
+    }
+
+    fn record_update(&self, steps: &[Step], values: &mut Values) {
+        if let Some(Value::Array(own)) = values.get_mut("own_volumes") {
+            own.extend(steps.iter().flat_map(|step| &step.new_volumes).map(|volume| volume.as_str().into()));
+        }
+    }
+
+    async fn check_destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<Replaced, ApiError> {
+        let vm = client.vm(name).await?;
+        let deleted_volumes = deleted_volumes(client, &vm, prior).await?;
+        check_deletable(client, &deleted_volumes).await?;
+        Ok(Replaced::Vm(Box::new(ReplacedVm { vm, deleted_volumes })))
+    }
+
     async fn destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<(), ApiError> {
-        let (config, vm): (Config, _) = (parse(prior)?, client.vm(name).await?);
+        let config: Config = parse(prior)?;
+        let volumes = deleted_volumes(client, &client.vm(name).await?, prior).await?;
+        check_deletable(client, &volumes).await?;
         delete_vm(client, name, config.force_stop).await?;
-        // A volume that somebody has detached is theirs.
-        for volume in all_volumes(&vm).filter(|volume| config.own_volumes.iter().flatten().any(|own| own == *volume)) {
-            match delete_volume(client, volume, false).await {
-                Err(error) if error.kind != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+        for volume in volumes {
+            found(delete_volume(client, &volume, false).await)?;
         }
         Ok(())
     }
+}
+
+/// The MAC addresses after a change of the NICs. A NIC that names none keeps that of its position.
+fn planned_macs(nics: &Value, current: &Value) -> Value {
+    let Some(nics) = nics.as_array() else { return unknown() };
+    let mac = |(position, nic): (usize, &Value)| {
+        let known = match nic["mac"].as_str() {
+            Some(given) => given.parse::<MacAddr>().ok().map(|mac| mac.to_string().into()),
+            None if nic.is_map() && nic["mac"].is_nil() => {
+                current.as_array().and_then(|macs| macs.get(position)).cloned()
+            }
+            None => None,
+        };
+        known.unwrap_or_else(unknown)
+    };
+    Value::Array(nics.iter().enumerate().map(mac).collect())
+}
+
+/// The volumes that were created with the VM or for it.
+async fn own_volumes(client: &ApiClient, vm: &VmView, prior: &Values) -> Result<Vec<String>, ApiError> {
+    let config: Config = parse(prior)?;
+    let Some(recorded) = config.own_volumes else {
+        let is_import = prior.is_empty();
+        return Ok(all_volumes(vm).filter(|volume| !is_import && !config.volumes.contains(volume)).cloned().collect());
+    };
+    let mut own = Vec::new();
+    for volume in &recorded {
+        // Another volume may take the name of one that was deleted.
+        let exists =
+            all_volumes(vm).any(|attached| attached == volume) || found(client.volume(volume).await)?.is_some();
+        if exists && !own.contains(volume) {
+            own.push(volume.clone());
+        }
+    }
+    // They may have been added by hand, or by version 0.4.0, which did not record them.
+    let nvram = vm.firmware.iter().chain(&vm.tpm).filter(|volume| is_named_after(volume, &vm.name));
+    let unrecorded = nvram.filter(|volume| !recorded.is_empty() && !recorded.contains(volume));
+    own.extend(unrecorded.cloned());
+    Ok(own)
+}
+
+/// The volumes that are deleted with the VM. A disk that somebody has detached is theirs, but the firmware variables and
+/// the TPM state that a change has left behind are not.
+async fn deleted_volumes(client: &ApiClient, vm: &VmView, prior: &Values) -> Result<Vec<String>, ApiError> {
+    let mut deleted = Vec::new();
+    for volume in own_volumes(client, vm, prior).await? {
+        let is_attached = all_volumes(vm).any(|attached| *attached == volume);
+        let is_nvram = ["firmware", "tpm"].iter().any(|kind| volume.starts_with(&format!("{}-{kind}", vm.name)));
+        if is_attached || is_nvram && client.volume(&volume).await?.vm.is_none() {
+            deleted.push(volume);
+        }
+    }
+    Ok(deleted)
 }
 
 fn all_volumes(vm: &VmView) -> impl Iterator<Item = &String> {

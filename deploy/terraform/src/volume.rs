@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use pollux_api::ApiError;
 use pollux_http::client::ApiClient;
-use pollux_provision::{Site, VolumeResource, delete_volume};
+use pollux_provision::{Replaced, Site, VolumeResource, check_deletable, delete_volume};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -62,7 +62,13 @@ impl Kind for Volume {
         )
     }
 
-    async fn destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<(), ApiError> {
+    async fn check_destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<Replaced, ApiError> {
+        check_deletable(client, &[name.to_owned()]).await?;
+        Ok(Replaced::Volume(name.to_owned()))
+    }
+
+    async fn destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<(), ApiError> {
+        self.check_destroy(client, name, prior).await?;
         // Terraform destroys a volume before it updates the VM that no longer lists it.
         delete_volume(client, name, true).await
     }

@@ -25,7 +25,7 @@ cloud-init: wire
 vnc:
 image: disk
 vm-source: image
-provision: api auth http image vm-source wire
+provision: api auth cloud-init http image state vm-source wire
 repository:
 volume: disk link mirror wire
 backup: cgroup disk mirror repository state volume wire

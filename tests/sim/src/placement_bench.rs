@@ -157,6 +157,7 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         missing_replicas: 0,
         mismatched: Default::default(),
         placed_by_user: None,
+        named_after: None,
         restore: None,
         snapshot: None,
         annotations: None,

@@ -1,5 +1,7 @@
 //! The Ansible collection and the Terraform provider, with the real tools: create, no change, drift, destroy.
 
+mod random_changes;
+
 use std::{fs, path::PathBuf, process::Command};
 
 use pollux_system_tests::{TestCluster, guest_image::repository};
@@ -39,6 +41,16 @@ impl Workplace {
         let (code, output) = self.run(script);
         assert_eq!(code, 0, "{script}: {output}");
         output
+    }
+
+    /// Sets up OpenTofu with the provider, and returns the command that runs it.
+    fn install_tofu(&self) -> String {
+        let tofu = self.succeed("$REPOSITORY/deploy/tool tofu").lines().last().unwrap().to_owned();
+        let programs = TestCluster::current_binary().parent().unwrap().to_owned();
+        let overrides =
+            format!("provider_installation {{\n dev_overrides {{ \"local/pollux/pollux\" = {programs:?} }}\n}}");
+        fs::write(self.dir.join("tofurc"), overrides).unwrap();
+        format!("TF_CLI_CONFIG_FILE=tofurc TF_CLI_ARGS=-no-color {tofu}")
     }
 
     fn json(&self, command: &str) -> Value {
@@ -88,6 +100,14 @@ fn ansible_manages_vms_and_lists_them() {
     place.succeed("pollux vm set web --notes '{{ 6 * 7 }}'");
     assert!(ansible("ansible -i pollux.yml tag_shop -m debug -a 'msg={{pollux_vm.notes}}'").contains("{{ 6 * 7 }}"));
 
+    place.succeed("pollux vm create localhost --kernel /boot/vmlinuz --no-start --tag human.res");
+    place.succeed("pollux vm set web --add-tag human-res");
+    let hosts = |pattern: &str| {
+        ansible(&format!("ansible -i pollux.yml {pattern} --list-hosts 2> /dev/null | tail -n +2 | xargs"))
+    };
+    assert_eq!([hosts("tag_human_res"), hosts("tag_human_2e_res")], ["web\n", "vm_localhost\n"]);
+    place.succeed("pollux vm delete localhost --yes");
+
     place.succeed(DRIFT);
     assert_eq!((changed("--check create.yml"), changed("create.yml"), changed("create.yml")), (1, 1, 0));
     place.assert_as_declared();
@@ -99,14 +119,9 @@ fn ansible_manages_vms_and_lists_them() {
 #[ignore = "slow: deploy/test --all"]
 fn opentofu_manages_and_imports_vms() {
     let place = Workplace::new();
-    let tofu = PathBuf::from(place.succeed("$REPOSITORY/deploy/tool tofu").lines().last().unwrap());
+    let program = place.install_tofu();
     let provider = TestCluster::current_binary().with_file_name("terraform-provider-pollux");
-    let overrides = format!(
-        r#"provider_installation {{\n dev_overrides {{ "local/pollux/pollux" = {:?} }}\n}}"#,
-        provider.parent().unwrap()
-    );
-    fs::write(place.dir.join("tofurc"), overrides.replace(r"\n", "\n")).unwrap();
-    let tofu = |arguments: &str| format!("TF_CLI_CONFIG_FILE=tofurc {} {arguments}", tofu.display());
+    let tofu = |arguments: &str| format!("{program} {arguments}");
     let (apply, plan) = (tofu("apply -auto-approve -no-color"), tofu("plan -detailed-exitcode -no-color"));
 
     // Other users of the machine must not be able to connect, and so act with the key.
@@ -142,4 +157,36 @@ fn opentofu_manages_and_imports_vms() {
     assert!(place.succeed(&apply).contains("0 added, 1 changed, 1 destroyed"));
     place.succeed(&tofu("destroy -auto-approve"));
     place.assert_empty();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn opentofu_destroys_no_vm_that_it_could_not_create_again() {
+    let place = Workplace::new();
+    let apply = format!("{} apply -auto-approve", place.install_tofu());
+    let edit = |script: &str| place.succeed(&format!("sed -i '{script}' main.tf"));
+    let web_id = || place.json("vm show web")["id"].clone();
+    let refused = |reason: &str| {
+        let before = web_id();
+        let (code, output) = place.run(&apply);
+        assert!(code == 1 && output.contains(reason), "{output}");
+        assert_eq!(web_id(), before);
+    };
+    edit(r"s/#cloud-config/&\\n# ${pollux_volume.data.serial}/; s/running .*/running = false/");
+    place.succeed(&apply);
+    let first = web_id();
+
+    edit(r"s/size_gib = 1/size_gib = 2/; s/force_stop .*/&\nssh_keys = []\ntpm = true/");
+    place.succeed(&apply);
+    assert_eq!(web_id(), first);
+
+    edit(r#"s/pollux_image.base.name/"bsae"/"#);
+    refused("no image called bsae");
+    edit(r#"s/"bsae"/pollux_image.base.name/; s/#cloud-config/&\\n# second/"#);
+    place.succeed("pollux snapshot create web before");
+    refused("snapshot before");
+
+    place.succeed("pollux snapshot delete web before --yes");
+    place.succeed(&apply);
+    assert!(web_id() != first && place.json("vm show web")["tpm"] == "web-tpm");
 }

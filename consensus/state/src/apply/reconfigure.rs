@@ -6,7 +6,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_
 use crate::{
     apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
-    feature_level::LOCKSTEP_TPM_SINCE,
+    feature_level::{LOCKSTEP_TPM_SINCE, OWN_VOLUMES_SINCE},
     id::{Generation, Incarnation, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
@@ -53,6 +53,9 @@ impl LogEntryApplier<'_> {
         }
         let (old, runs) = (vm.spec.clone(), vm.phase.owner().is_some());
 
+        if next.name != old.name {
+            self.disks_of(id).into_iter().for_each(|volume| self.remember_namesake(volume));
+        }
         if let Some(disks) = &change.disks {
             self.reassign_disks(id, disks);
         }
@@ -114,6 +117,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::NameTaken(name.into()));
         }
         check_writable(self.volume(id)?)?;
+        self.remember_namesake(id);
         self.volume_mut(id)?.name = name.into();
         let snapshots = self.state.snapshots_of(id).filter_map(|it| Some((it.id, it.snapshot.as_ref()?.label.clone())));
         for (snapshot, label) in snapshots.collect::<Vec<_>>() {
@@ -121,6 +125,20 @@ impl LogEntryApplier<'_> {
         }
         self.event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
         Ok(ApplyOutcome::Done)
+    }
+
+    /// Records that a volume is named after its VM, before one of the two is renamed.
+    fn remember_namesake(&mut self, id: VolumeId) {
+        let Some(volume) = self.state.volumes.get(&id).filter(|_| self.state.level >= OWN_VOLUMES_SINCE) else {
+            return;
+        };
+        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return };
+        let named_after = Some(vm.id);
+        if volume.was_made_with(vm)
+            && let Some(volume) = self.state.volumes.get_mut(&id)
+        {
+            volume.named_after = named_after;
+        }
     }
 
     /// Checks that no VM but `itself` has, or will have, the same name or MAC addresses.

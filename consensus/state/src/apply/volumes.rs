@@ -93,6 +93,7 @@ impl LogEntryApplier<'_> {
             missing_replicas: 0,
             mismatched: BTreeSet::new(),
             placed_by_user: None,
+            named_after: None,
             restore: None,
             annotations: None,
             image: None,

@@ -661,6 +661,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         mismatched: replicas.keys().copied().collect(),
         missing_replicas: u8::MAX,
         placed_by_user: Some(u64::MAX),
+        named_after: Some(VmId(u64::MAX)),
         replicas,
         version: u64::MAX,
         authority: ReplicaId(u64::MAX),

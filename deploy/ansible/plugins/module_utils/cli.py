@@ -1,8 +1,11 @@
 """Runs the pollux program, which verifies the cluster's certificate by the key, and finds a node that has a quorum."""
 
+from __future__ import annotations
+
 import json
 import os
 import subprocess
+from typing import Any
 
 # As in `pollux exit-codes`.
 NOT_FOUND = 3
@@ -10,13 +13,13 @@ CONFLICT = 4
 
 
 class PolluxError(Exception):
-    def __init__(self, message, exit_code=None):
+    def __init__(self, message: str, exit_code: int | None = None) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
 
 class Pollux:
-    def __init__(self, executable, cluster, key):
+    def __init__(self, executable: str, cluster: list[str] | None, key: str | None) -> None:
         self.executable = executable
         self.environment = dict(os.environ)
         if cluster:
@@ -24,7 +27,7 @@ class Pollux:
         if key:
             self.environment["POLLUX_KEY"] = key
 
-    def run(self, *arguments, text=""):
+    def run(self, *arguments: str, text: str = "") -> Any:
         """Returns the command's JSON output."""
         command = [self.executable, "--output", "json", *arguments]
         try:
@@ -37,7 +40,7 @@ class Pollux:
             raise PolluxError(describe_failure(done.stderr), done.returncode)
         return json.loads(done.stdout) if done.stdout.strip() else None
 
-    def find(self, kind, name):
+    def find(self, kind: str, name: str) -> Any:
         """Returns a VM, a volume or an image; None if it does not exist."""
         try:
             return self.run(kind, "show", "--", name)
@@ -47,7 +50,7 @@ class Pollux:
             raise
 
 
-def describe_failure(stderr):
+def describe_failure(stderr: str) -> str:
     try:
         error = json.loads(stderr[stderr.index("{") :])
         return "; ".join(filter(None, [error["error"], error.get("todo")]))

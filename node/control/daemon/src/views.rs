@@ -158,7 +158,7 @@ impl ApiViewBuilder<'_> {
             vcpus: spec.vcpus,
             nics: spec.nics.iter().map(nic_view).collect(),
             last_backup: last_backup_time(self.state, vm.id),
-            disks: spec.data_disks().map(|disk| self.disk(spec, disk)).collect(),
+            disks: spec.data_disks().map(|disk| self.disk(vm, disk)).collect(),
             screen: spec.screen,
             secure_boot: spec.secure_boot,
             windows: spec.windows,
@@ -236,13 +236,15 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn disk(&self, spec: &vm::VmSpec, disk: &vm::AttachedDisk) -> api::DiskView {
+    fn disk(&self, vm: &vm::Vm, disk: &vm::AttachedDisk) -> api::DiskView {
+        let spec = &vm.spec;
         let volume = self.state.volumes.get(&disk.volume);
         api::DiskView {
             volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
             boot: spec.boot_disk() == Some(disk.volume),
             serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
+            made_with_vm: volume.is_some_and(|volume| volume.was_made_with(vm)),
             sata: spec.is_sata(disk.volume),
         }
     }

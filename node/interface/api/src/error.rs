@@ -22,6 +22,9 @@ pub struct ApiError {
     /// Next step for the user; empty if there is no advice.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub todo: String,
+    /// The daemon is busy and has done nothing: the same request can succeed once other work has ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retry_later: bool,
 }
 
 /// Declares each code once, under its kind.
@@ -81,6 +84,7 @@ error_codes! {
         ConcurrentModification: "The object changed since it was read. Read it again before you retry.",
         OperationInProgress: "Another operation must finish first.",
         OperationFinished: "The operation has already finished.",
+        QuotaExceeded: "The VMs and volumes with a tag would exceed its quota.",
         LimitExceeded: "The maximum number of such objects or operations is reached.",
         InsufficientSpace: "A pool, host or backup repository has too little disk space.",
         UpgradeRequired: "A node runs a version that does not support the request.",
@@ -204,7 +208,14 @@ impl ApiError {
     /// An error without subjects or advice.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { kind: code.kind(), code, subjects: Box::default(), message: message.into(), todo: String::new() }
+        Self {
+            kind: code.kind(),
+            code,
+            subjects: Box::default(),
+            message: message.into(),
+            todo: String::new(),
+            retry_later: false,
+        }
     }
 
     /// The request itself is wrong.
@@ -229,6 +240,13 @@ impl ApiError {
     #[must_use]
     pub fn todo(mut self, todo: impl Into<String>) -> Self {
         self.todo = todo.into();
+        self
+    }
+
+    /// Marks the refusal of a daemon that is only busy.
+    #[must_use]
+    pub fn busy(mut self) -> Self {
+        self.retry_later = true;
         self
     }
 

@@ -270,6 +270,9 @@ pub struct DiskView {
     pub size_bytes: u64,
     /// True if it is the first disk that the firmware tries.
     pub boot: bool,
+    /// True if the volume is, or was before a rename, named like those that are created with the VM.
+    #[serde(default)]
+    pub made_with_vm: bool,
     /// Serial number in the guest: Linux calls the disk `/dev/disk/by-id/virtio-SERIAL`.
     #[serde(default)]
     pub serial: String,

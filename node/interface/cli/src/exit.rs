@@ -192,7 +192,7 @@ impl CliError {
 
 impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
-        let ApiError { kind, code, subjects, message, todo } = error;
+        let ApiError { kind, code, subjects, message, todo, .. } = error;
         Self { exit: kind.into(), code, subjects, message, todo }
     }
 }

@@ -25,6 +25,7 @@ mod confirm;
 mod dry_run;
 mod events;
 mod exit;
+mod export;
 mod fullscreen_detection;
 mod healing_table;
 mod image;
@@ -151,6 +152,9 @@ enum CliCommand {
     /// Make VMs, volumes, images and backup jobs match a file or a directory.
     #[command(after_help = apply::EXAMPLES)]
     Apply(apply::ApplyArgs),
+    /// Print all volumes, VMs and backup jobs as a file for `pollux apply`.
+    #[command(after_help = export::EXAMPLES)]
+    Export,
     /// Snapshots of disks: take, list, roll back, clone.
     #[command(subcommand, arg_required_else_help = true)]
     Snapshot(snapshot::SnapshotSubcommand),
@@ -292,6 +296,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
         CliCommand::Image(verb) => Box::pin(image::run(&context, verb)).await,
         CliCommand::Apply(verb) => Box::pin(apply::run(&context, verb)).await,
+        CliCommand::Export => Box::pin(export::run(&context)).await,
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
         CliCommand::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
         CliCommand::Repo(verb) => Box::pin(repo::run(&context, verb)).await,

@@ -18,7 +18,10 @@ use hyper::{
 };
 use pollux_api::{ApiError, ErrorCode, WEB_PORT};
 use pollux_auth::{ApiKeyWithCaPin, RevokedNodeCertificates};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
 use tokio_rustls::{
     TlsConnector,
     rustls::{self, CertificateError, ClientConfig, pki_types::ServerName},
@@ -28,6 +31,9 @@ use super::console::Duplex;
 
 /// Time for one node to take a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for which a node that closes new connections is tried again, and the longest pause between two attempts.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+const BUSY_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time for one node to confirm that it has a quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for the other nodes to send their revocation lists, once one has answered.
@@ -173,8 +179,9 @@ impl RemoteCluster {
         let mut failures = Vec::new();
         while let Some((at, probe)) = candidates.pop_front() {
             let address = &self.addresses[at];
-            let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect_to(address))).await;
-            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            // Uploads and transfers are local to the current node, so it is worth waiting for.
+            let patience = if probe && !candidates.is_empty() { Duration::ZERO } else { BUSY_TIMEOUT };
+            match Box::pin(self.connect_when_free(address, patience)).await {
                 Ok(stream) if probe && !candidates.is_empty() => {
                     match timeout(PROBE_TIMEOUT, Box::pin(has_quorum(stream, self.request_to(address)))).await {
                         Ok(true) => candidates.push_front((at, false)),
@@ -192,6 +199,20 @@ impl RemoteCluster {
         Err(unreachable(&failures))
     }
 
+    /// Connects to a node. One that has no connection to spare closes ours before the handshake, so nothing was sent.
+    async fn connect_when_free(&self, address: &NodeUrl, patience: Duration) -> io::Result<Box<dyn Duplex>> {
+        let deadline = Instant::now() + patience;
+        let mut pause = BUSY_PAUSE_MAX / 16;
+        loop {
+            let attempt = timeout(CONNECT_TIMEOUT, Box::pin(self.connect_to(address))).await;
+            match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Err(error) if is_closed_by_peer(&error) && Instant::now() < deadline => sleep(pause).await,
+                result => return result,
+            }
+            pause = BUSY_PAUSE_MAX.min(2 * pause);
+        }
+    }
+
     async fn connect_to(&self, NodeUrl { host, port }: &NodeUrl) -> io::Result<Box<dyn Duplex>> {
         let host = host.trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -204,6 +225,11 @@ impl RemoteCluster {
         }
         Ok(Box::new(stream))
     }
+}
+
+fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
 /// The error after every node has failed.

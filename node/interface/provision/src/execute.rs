@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::{StreamExt as _, stream};
 use pollux_api::{
     AddImage, ApiError, AttachVolume, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode, GrowVolume,
-    SetBackupJob, SetVm, StartVm, StopVm, VmOwnershipPhaseView,
+    ImportExportJobView, ImportImage, SetBackupJob, SetVm, SetVolume, StartVm, StopVm, VmOwnershipPhaseView,
 };
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
@@ -13,15 +13,18 @@ use tokio::time::Instant;
 use crate::{
     disk_upload::{send_disks, wait_for_job},
     image_source::ImageSource,
+    inventory::rights,
     resources::{Site, VmResource},
     step::{Action, Request, ResourceKind, Step, check_admin},
-    vm_plan::rights,
 };
 
 /// Steps in flight. A node runs no more imports than this.
 const CONCURRENCY: usize = 4;
 /// Time for a guest to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which an import waits for those of other clients to end, and the interval between its attempts.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(3600);
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out the steps, and records the result in each. After a failure, only the steps that cannot depend on it go on.
 /// `report` is called for each step that has ended.
@@ -74,7 +77,7 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
             let source = ImageSource::find(&image.file, false).await?;
             let request = source.with_firmware(request);
             let (request, disk) = source.open(request, image.pools.clone()).await?;
-            let job = client.import_image(&request).await?;
+            let job = import_when_free(client, &request).await?;
             send_disks(client, job.id, &[Some(disk)], wait_for_job(client, job.id)).await
         }
         (Action::Create, ResourceKind::Volume) => {
@@ -103,7 +106,29 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
     }
 }
 
+async fn import_when_free(client: &ApiClient, request: &ImportImage) -> Result<ImportExportJobView, ApiError> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        match client.import_image(request).await {
+            Err(error) if error.retry_later && Instant::now() < deadline => tokio::time::sleep(BUSY_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+async fn set_serial(client: &ApiClient, volume: &str, serial: &str) -> Result<(), ApiError> {
+    let request = SetVolume { serial: Some(serial.to_owned()), replicas: None, tags: None, managed_by: None };
+    client.set_volume(volume, &request).await.map(drop)
+}
+
 async fn create_vm(client: &ApiClient, resource: &VmResource, vm: CreateVm) -> Result<(), ApiError> {
+    for (volume, serial) in resource.settings.serials.iter().filter(|(volume, _)| vm.volumes.contains(volume)) {
+        let current = client.volume(volume).await?;
+        // The cluster is about to refuse a volume of another VM.
+        if current.vm.is_none() && current.serial != *serial {
+            set_serial(client, volume, serial).await?;
+        }
+    }
     match &resource.from {
         Some(image) => client.vm_from_image(image, &resource.to_clone(vm, &client.image(image).await?)).await.map(drop),
         None => client.create_vm(&vm).await.map(drop),
@@ -120,6 +145,7 @@ async fn send(client: &ApiClient, name: &str, request: &Request) -> Result<(), A
         Request::Grow(volume, size_bytes) => {
             client.grow_volume(volume, &GrowVolume { size_bytes: *size_bytes }).await.map(drop)
         }
+        Request::SetSerial(volume, serial) => set_serial(client, volume, serial).await,
         Request::Power(on) => set_power(client, name, *on, false).await,
         Request::SetJob(settings) => client.set_backup_job(name, settings).await.map(drop),
     }
@@ -159,6 +185,30 @@ pub async fn delete_vm(client: &ApiClient, name: &str, force: bool) -> Result<()
     check_admin(rights(client).await?.0)?;
     set_power(client, name, false, force).await?;
     client.delete_vm(name).await.map(drop)
+}
+
+/// Checks that the user may delete these volumes, and that neither a snapshot nor a migration prevents it.
+///
+/// # Errors
+/// The cluster would refuse.
+pub async fn check_deletable(client: &ApiClient, volumes: &[String]) -> Result<(), ApiError> {
+    check_admin(rights(client).await?.0)?;
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    for snapshot in client.snapshots().await? {
+        let Some(member) = snapshot.volumes.iter().find(|member| volumes.contains(&member.of)) else { continue };
+        let message = format!("volume {} cannot be deleted, because it has the snapshot {}", member.of, snapshot.name);
+        let error = ApiError::new(ErrorCode::FailedPrecondition, message).volume(&member.of);
+        return Err(error.todo("delete its snapshots first: see `pollux snapshot list`"));
+    }
+    for volume in volumes {
+        if client.volume(volume).await?.moving.is_some() {
+            let error = ApiError::new(ErrorCode::OperationInProgress, format!("volume {volume} is being moved"));
+            return Err(error.volume(volume).todo("wait for that, or cancel it: see `pollux op list`"));
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a volume. It can be undeleted for a day. `detach` takes it from its VM first.

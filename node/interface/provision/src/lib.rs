@@ -7,16 +7,21 @@
 //! daemon's packages.
 
 pub mod connection;
+mod creation_check;
 pub mod disk_upload;
 mod execute;
 mod image_source;
+mod inventory;
 mod plan;
 mod resources;
 mod step;
 mod vm_plan;
+mod wanted_vm;
 
-pub use execute::{delete_vm, delete_volume, execute, set_power};
+pub use creation_check::ReplacedVm;
+pub use execute::{check_deletable, delete_vm, delete_volume, execute, set_power};
 pub use image_source::ImageSource;
-pub use plan::{PlanOptions, plan};
+pub use inventory::found;
+pub use plan::{PlanOptions, Replaced, plan, plan_replacement};
 pub use resources::{ImageResource, Site, VmResource, VolumeResource};
 pub use step::{Action, ResourceKind, Step};

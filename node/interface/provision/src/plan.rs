@@ -5,15 +5,21 @@ use std::collections::BTreeMap;
 use futures::{StreamExt as _, stream};
 use pollux_api::{ApiError, BackupJobView, CreateBackupJob, ErrorCode, SetBackupJob};
 use pollux_http::client::ApiClient;
+use pollux_state::own_volumes::is_named_after;
 
 use crate::{
-    resources::Site,
+    creation_check::{ReplacedVm, check_new_name, check_new_volume, check_pools},
+    image_source::ImageSource,
+    inventory::Inventory,
+    resources::{ImageResource, Site},
     step::{Action, Request, ResourceKind, Step, check_admin, check_owner},
-    vm_plan::{Inventory, is_named_after, plan_vm},
+    vm_plan::plan_vm,
 };
 
 /// Dry runs in flight.
 const CONCURRENCY: usize = 8;
+/// Volumes and images that are read one by one, rather than listed.
+const NAMED_OBJECTS_MAX: usize = 8;
 
 /// The kinds of objects that a plan may delete, among those that the site has made and no longer declares.
 #[derive(Debug, Clone, Copy, Default)]
@@ -29,34 +35,22 @@ pub struct PlanOptions {
 /// # Errors
 /// The cluster cannot be read. A step that it would refuse has an error of its own.
 pub async fn plan(client: &ApiClient, site: &Site, options: PlanOptions) -> Result<Vec<Step>, ApiError> {
-    let (inventory, jobs) = tokio::try_join!(Inventory::read(client), async {
-        match client.backup_jobs().await {
-            // A user who is limited to a tag can have no jobs to prune.
-            Err(error) if error.code == ErrorCode::PermissionDenied && site.backup_jobs.is_empty() => Ok(Vec::new()),
-            jobs => jobs,
-        }
-    })?;
+    let needs_jobs = options.prune || !site.backup_jobs.is_empty();
+    let is_small = site.vms.len() <= 1 && site.volumes.len() + site.images.len() <= NAMED_OBJECTS_MAX;
+    let inventory = if is_small && !needs_jobs {
+        Box::pin(Inventory::read_named(client, site)).await?
+    } else {
+        Box::pin(Inventory::read_all(client)).await?
+    };
+    let jobs = if needs_jobs { client.backup_jobs().await } else { Ok(Vec::new()) };
+    let jobs = match jobs {
+        // A user who is limited to a tag can have no jobs to prune.
+        Err(error) if error.code == ErrorCode::PermissionDenied && site.backup_jobs.is_empty() => Vec::new(),
+        jobs => jobs?,
+    };
     let jobs: BTreeMap<_, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
-    let mut steps = Vec::new();
-    for (name, image) in &site.images {
-        steps.extend(match inventory.images.get(name) {
-            Some(existing) => Step::new(ResourceKind::Image, name, Action::Update)
-                .unless_empty(check_owner(&site.name, &existing.managed_by)),
-            None => Step::new(ResourceKind::Image, name, Action::Create).unless_empty(check_file(&image.file)),
-        });
-    }
-    for (name, volume) in &site.volumes {
-        let existing = inventory.volumes.get(name);
-        let mut step =
-            Step::new(ResourceKind::Volume, name, if existing.is_some() { Action::Update } else { Action::Create });
-        let planned = existing.map_or(Ok(()), |it| {
-            check_owner(&site.name, &it.managed_by)
-                .and_then(|()| step.resize("size", name, it.size_bytes, volume.size_bytes))
-        });
-        steps.extend(step.unless_empty(planned));
-    }
-    let vms: Vec<_> = site.vms.keys().map(|name| Box::pin(plan_vm(client, site, &inventory, name))).collect();
-    steps.extend(stream::iter(vms).buffered(CONCURRENCY).collect::<Vec<_>>().await.into_iter().flatten());
+
+    let mut steps = Box::pin(plan_objects(client, site, &inventory, None)).await;
     for (name, settings) in &site.backup_jobs {
         let existing = jobs.get(name);
         let mut step =
@@ -73,13 +67,80 @@ pub async fn plan(client: &ApiClient, site: &Site, options: PlanOptions) -> Resu
     Ok(steps)
 }
 
-fn check_file(file: &str) -> Result<(), ApiError> {
-    if file.contains("://") {
-        return Ok(());
+/// An object that is deleted before a site is applied.
+#[derive(Debug, Clone)]
+pub enum Replaced {
+    /// The image of this name.
+    Image(String),
+    /// The volume of this name.
+    Volume(String),
+    /// A VM.
+    Vm(Box<ReplacedVm>),
+}
+
+/// The steps for a site's images, volumes and VMs, as if an object were gone. They show whether its replacement could be
+/// created, and are not meant to be carried out.
+///
+/// # Errors
+/// As [`plan`].
+pub async fn plan_replacement(client: &ApiClient, site: &Site, replaced: &Replaced) -> Result<Vec<Step>, ApiError> {
+    let mut inventory = Box::pin(Inventory::read_named(client, site)).await?;
+    let mut replaced_vm = None;
+    match replaced {
+        Replaced::Image(name) => {
+            inventory.images.remove(name);
+            // A deleted image cannot be undeleted, so its successor must be more than a file that exists.
+            for image in site.images.values() {
+                ImageSource::find(&image.file, false).await?;
+            }
+        }
+        Replaced::Volume(name) => drop(inventory.volumes.remove(name)),
+        Replaced::Vm(old) => {
+            inventory.vms.remove(&old.vm.name);
+            replaced_vm = Some(&**old);
+        }
     }
-    std::fs::metadata(file)
-        .map(drop)
-        .map_err(|error| ApiError::new(ErrorCode::InvalidPath, format!("{file} cannot be opened: {error}")))
+    Ok(Box::pin(plan_objects(client, site, &inventory, replaced_vm)).await)
+}
+
+async fn plan_objects(
+    client: &ApiClient,
+    site: &Site,
+    inventory: &Inventory,
+    replaced: Option<&ReplacedVm>,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for (name, image) in &site.images {
+        let (action, planned) = match inventory.images.get(name) {
+            Some(existing) => (Action::Update, check_owner(&site.name, &existing.managed_by)),
+            None => (Action::Create, check_new_image(client, name, image).await),
+        };
+        steps.extend(Step::new(ResourceKind::Image, name, action).unless_empty(planned));
+    }
+    for (name, volume) in &site.volumes {
+        let Some(existing) = inventory.volumes.get(name) else {
+            let planned = check_new_volume(client, name, volume).await;
+            steps.extend(Step::new(ResourceKind::Volume, name, Action::Create).unless_empty(planned));
+            continue;
+        };
+        let mut step = Step::new(ResourceKind::Volume, name, Action::Update);
+        let planned = check_owner(&site.name, &existing.managed_by)
+            .and_then(|()| step.resize("size", name, existing.size_bytes, volume.size_bytes));
+        steps.extend(step.unless_empty(planned));
+    }
+    let vms: Vec<_> = site.vms.keys().map(|name| Box::pin(plan_vm(client, site, inventory, name, replaced))).collect();
+    steps.extend(stream::iter(vms).buffered(CONCURRENCY).collect::<Vec<_>>().await.into_iter().flatten());
+    steps
+}
+
+async fn check_new_image(client: &ApiClient, name: &str, image: &ImageResource) -> Result<(), ApiError> {
+    check_new_name("image", name)?;
+    let file = &image.file;
+    if !file.contains("://") {
+        std::fs::metadata(file)
+            .map_err(|error| ApiError::new(ErrorCode::InvalidPath, format!("{file} cannot be opened: {error}")))?;
+    }
+    check_pools(client, &image.pools).await
 }
 
 async fn plan_job(
@@ -143,7 +204,10 @@ fn deletions(
     };
     let is_declared = |volume: &String| {
         site.volumes.contains_key(volume)
-            || site.vms.iter().any(|(name, vm)| vm.names_volume(volume) || is_named_after(volume, name))
+            || site
+                .vms
+                .iter()
+                .any(|(name, vm)| vm.named_volumes().any(|named| named == volume) || is_named_after(volume, name))
     };
     let volumes =
         inventory.volumes.values().filter(|it| with_volumes && it.managed_by == site.name && !is_declared(&it.name));

@@ -56,4 +56,19 @@ pub struct VmResource {
     pub cloud_init: Option<CloudInit>,
     /// It gets no cloud-init disk, even if its image expects one.
     pub no_cloud_init: bool,
+    /// The volumes that were created with it, if the caller knows them. Otherwise their names tell.
+    pub own_volumes: Option<Vec<String>>,
+}
+
+impl VmResource {
+    /// The volumes that its settings name.
+    pub(crate) fn named_volumes(&self) -> impl Iterator<Item = &String> {
+        let VmSpecFile { volumes, discs, firmware_vars, tpm_state, .. } = &self.settings;
+        volumes.iter().chain(discs).chain(firmware_vars).chain(tpm_state)
+    }
+
+    /// The VMs that its affinity rules name.
+    pub(crate) fn related_vms(&self) -> impl Iterator<Item = &String> {
+        self.settings.place.apart_from.iter().chain(&self.settings.place.together_with)
+    }
 }

@@ -46,6 +46,9 @@ pub struct Step {
     pub error: Option<ApiError>,
     /// The step was carried out.
     pub done: bool,
+    /// The volumes that an update creates for a VM's firmware and TPM.
+    #[serde(skip)]
+    pub new_volumes: Vec<String>,
     #[serde(skip)]
     pub(crate) requests: Vec<Request>,
 }
@@ -57,6 +60,7 @@ pub(crate) enum Request {
     Attach(String),
     Detach(String),
     Grow(String, u64),
+    SetSerial(String, String),
     Power(bool),
     SetJob(Box<SetBackupJob>),
 }
@@ -76,8 +80,17 @@ impl ResourceKind {
 
 impl Step {
     pub(crate) fn new(kind: ResourceKind, name: &str, action: Action) -> Self {
-        let (name, changes, requests) = (name.to_owned(), Vec::new(), Vec::new());
-        Self { kind, name, action, changes, restart_required: false, error: None, done: false, requests }
+        Self {
+            kind,
+            name: name.to_owned(),
+            action,
+            changes: Vec::new(),
+            restart_required: false,
+            error: None,
+            done: false,
+            new_volumes: Vec::new(),
+            requests: Vec::new(),
+        }
     }
 
     /// Records a changed setting, if it differs.

@@ -115,3 +115,39 @@ fn merge_keeps_the_settings_that_a_file_omits() {
     let web = cluster.json("vm show web");
     assert!(web["pending"]["nics"][0]["model"] == "e1000e" && web["next"]["nics"][0].get("model").is_none(), "{web}");
 }
+
+#[test]
+fn what_is_exported_can_be_applied() {
+    let cluster = TestCluster::with_pool();
+    cluster.add_vault("");
+    cluster.vm_with_disk("db", "--firmware uefi --tpm --nic br0,trunk=20-22 --tag shop --iops 50");
+    cluster.run("vm create web --kernel /boot/vmlinuz --cpu x86-64-v2 --no-start").success();
+    cluster.run("vm place web --together-with db").success();
+    cluster.run("backup job create nightly --vms db --at 02:00 --prove --prove-timeout 90s").success();
+
+    let web = cluster.run("vm export web").success().out;
+    assert_eq!(cluster.steps(&web, ""), [""; 0]);
+    assert_eq!(cluster.steps(&web.replace("vcpus = 1", "vcpus = 2"), ""), ["update vm web"]);
+
+    let site = cluster.run("export").success().out;
+    assert_eq!(cluster.steps(&site, ""), [""; 0]);
+
+    let empty = TestCluster::with_pool();
+    empty.add_vault("");
+    empty.apply(&site.replace("autostart = true", "autostart = true\nstart = false"), "").success();
+    assert_eq!(empty.run("export").success().out, site);
+}
+
+#[test]
+fn a_renamed_vm_keeps_its_own_disks() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("old", "");
+    cluster.run("volume create old-disk --size 1M").success();
+    cluster.run("volume create extra --size 1M").success();
+    cluster.run("volume attach old-disk --vm old").success();
+    cluster.run("vm rename old new").success();
+
+    cluster.apply("vm.new.volumes = ['extra']", "--merge").success();
+    assert_eq!(cluster.json("vm export new")["volumes"], json!(["old", "extra"]));
+    assert_eq!(cluster.steps("vm.new.volumes = ['extra']", "--merge"), [""; 0]);
+}

@@ -443,3 +443,23 @@ fn web_ui_respects_roles_and_escapes_text() {
     assert!(viewer.is_empty() && for_operators.len() > 3 && for_admins.len() > 2, "{for_operators:?} {for_admins:?}");
     assert_eq!(operator, for_operators);
 }
+
+#[test]
+fn a_client_waits_for_a_free_connection() {
+    let cluster = TestCluster::new(1);
+    let admin = cluster.add_user("root", "admin");
+    admin.run("vm list").success();
+    let address = crate::harness::https_address("n1");
+    let held: Vec<_> = (0..32).map(|_| std::net::TcpStream::connect(address).unwrap()).collect();
+    crate::harness::wait_until("a closed connection", || is_closed_at_once(address), |closed| *closed);
+
+    // The node frees them when their handshakes time out.
+    admin.run("vm list").success();
+    drop(held);
+}
+
+fn is_closed_at_once(address: std::net::SocketAddr) -> bool {
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
+    stream.read(&mut [0]).is_ok_and(|bytes| bytes == 0)
+}

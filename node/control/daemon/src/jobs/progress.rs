@@ -42,6 +42,7 @@ impl ImportExportJobs {
             let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
             ApiError::new(ErrorCode::LimitExceeded, message)
                 .todo("wait until one of them has ended, or use another node")
+                .busy()
         })
     }
 

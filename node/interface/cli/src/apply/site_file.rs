@@ -62,7 +62,7 @@ struct VolumeEntry {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct JobEntry {
     /// Omitted: all VMs but those in `except`.
     vms: Option<Vec<String>>,
@@ -74,7 +74,31 @@ struct JobEntry {
     keep: Option<String>,
     prove: Option<bool>,
     check: Option<String>,
+    prove_timeout: Option<String>,
     paused: Option<bool>,
+}
+
+impl JobEntry {
+    fn into_settings(self) -> Result<SetBackupJob, CliError> {
+        let Self { vms, except, schedule, repository, zone, keep, prove, check, prove_timeout, paused } = self;
+        if vms.is_some() && !except.is_empty() {
+            return Err(CliError::usage("it has both `vms` and `except`; give one of them"));
+        }
+        let timeout = prove_timeout.as_deref().map(humantime::parse_duration).transpose();
+        let timeout = timeout.map_err(|error| CliError::invalid(error).context("prove-timeout"))?;
+        Ok(SetBackupJob {
+            vms: Some(BackupJobVms { all: vms.is_none(), names: vms.unwrap_or(except) }),
+            schedule: Some(schedule),
+            repository,
+            zone,
+            keep,
+            prove,
+            check,
+            prove_timeout_ms: timeout.map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+            paused,
+            ..SetBackupJob::default()
+        })
+    }
 }
 
 /// The keys of a VM that a file for `vm create` does not have.
@@ -160,13 +184,21 @@ fn resolve(base: &Path, path: &str) -> PathBuf {
     path.strip_prefix("~/").zip(std::env::home_dir()).map_or_else(|| base.join(path), |(path, home)| home.join(path))
 }
 
+fn syntax_error(mut error: toml::de::Error, text: &str) -> CliError {
+    error.set_input(Some(text));
+    CliError::usage(error.to_string().trim_end()).todo("`pollux apply --help` shows an example")
+}
+
 impl Loader {
     fn add(&mut self, text: &str, base: &Path) -> Result<(), CliError> {
-        let invalid = |mut error: toml::de::Error| {
-            error.set_input(Some(text));
-            CliError::usage(error.to_string().trim_end()).todo("`pollux apply --help` shows an example")
-        };
+        let invalid = |error| syntax_error(error, text);
         let root = DeTable::parse(text).map_err(invalid)?;
+        if root.get_ref().get("name").is_some() {
+            // The file of one VM, as `vm export` prints it.
+            let name = root.get_ref().get("name").and_then(|name| name.get_ref().as_str());
+            let name = name.ok_or_else(|| CliError::usage("its `name` is not a text"))?;
+            return self.add_vm_table(name, root.clone(), text, base);
+        }
         let file = SiteFile::deserialize(toml::Deserializer::from(root.clone())).map_err(invalid)?;
         if let Some(name) = file.site {
             check_name("site", &name).map_err(CliError::invalid)?;
@@ -185,32 +217,34 @@ impl Loader {
         for (name, VolumeEntry { size, pools }) in file.volume {
             insert(&mut self.site.volumes, "volume", name, VolumeResource { size_bytes: size.0, pools })?;
         }
-        for (name, JobEntry { vms, except, schedule, repository, zone, keep, prove, check, paused }) in file.backup_job
-        {
-            if vms.is_some() && !except.is_empty() {
-                return Err(CliError::usage(format!(
-                    "backup job {name} has both `vms` and `except`; give one of them"
-                )));
-            }
-            let (vms, schedule) =
-                (Some(BackupJobVms { all: vms.is_none(), names: vms.unwrap_or(except) }), Some(schedule));
-            let job =
-                SetBackupJob { vms, schedule, repository, zone, keep, prove, check, paused, ..SetBackupJob::default() };
+        for (name, job) in file.backup_job {
+            let job = job.into_settings().map_err(|error| error.context(format!("backup job {name}")))?;
             insert(&mut self.site.backup_jobs, "backup job", name, job)?;
         }
         for (name, entry) in root.get_ref().get("vm").and_then(|vms| vms.get_ref().as_table()).into_iter().flatten() {
-            let DeValue::Table(all) = entry.get_ref() else { continue };
-            let extras = VmExtras::deserialize(toml::Deserializer::from(Spanned::new(entry.span(), all.clone())))
-                .map_err(invalid)?;
-            let own: DeTable<'_> =
-                all.clone().into_iter().filter(|(key, _)| !EXTRA_KEYS.contains(&key.get_ref().as_ref())).collect();
-            let only = self.merge.then(|| own.keys().map(|key| key.get_ref().to_string()).collect());
-            let settings = VmSpecFile::from_table(Spanned::new(entry.span(), own)).map_err(invalid)?;
-            let name = name.get_ref();
-            self.add_vm(name, VmResource { settings, only, ..VmResource::default() }, extras, base)
-                .map_err(|error| error.context(format!("VM {name}")))?;
+            let DeValue::Table(table) = entry.get_ref() else { continue };
+            self.add_vm_table(name.get_ref(), Spanned::new(entry.span(), table.clone()), text, base)?;
         }
         Ok(())
+    }
+
+    /// Adds the VM that a table of `text` defines.
+    fn add_vm_table(
+        &mut self,
+        name: &str,
+        table: Spanned<DeTable<'_>>,
+        text: &str,
+        base: &Path,
+    ) -> Result<(), CliError> {
+        let invalid = |error| syntax_error(error, text);
+        let extras = VmExtras::deserialize(toml::Deserializer::from(table.clone())).map_err(invalid)?;
+        let span = table.span();
+        let own: DeTable<'_> =
+            table.into_inner().into_iter().filter(|(key, _)| !EXTRA_KEYS.contains(&key.get_ref().as_ref())).collect();
+        let only = self.merge.then(|| own.keys().map(|key| key.get_ref().to_string()).collect());
+        let settings = VmSpecFile::from_table(Spanned::new(span, own)).map_err(invalid)?;
+        self.add_vm(name, VmResource { settings, only, ..VmResource::default() }, extras, base)
+            .map_err(|error| error.context(format!("VM {name}")))
     }
 
     fn add_vm(&mut self, name: &str, mut vm: VmResource, extras: VmExtras, base: &Path) -> Result<(), CliError> {

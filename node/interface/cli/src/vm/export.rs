@@ -1,4 +1,4 @@
-//! `pollux vm export`: a VM's definition, as a file for `pollux vm create --file`.
+//! `pollux vm export`: a VM's definition, as a file for `pollux vm create --file` and `pollux apply`.
 
 use pollux_api::{CreateNic, CreateVm, Firmware, VmView, vm_file::VmSpecFile};
 
@@ -13,6 +13,7 @@ use crate::{
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm export web > web.toml
   pollux vm create web2 --file web.toml --volume web2-root
+  pollux apply -f web.toml                   # after an edit
 
 The file has the definition of the VM at its next start. It does not have the VM's node or the content of its volumes (see `pollux volume export`). Remove the MAC addresses before you create a second VM from it.";
 

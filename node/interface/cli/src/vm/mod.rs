@@ -34,6 +34,8 @@ pub(super) mod view;
 pub(super) mod wait;
 mod why;
 
+pub(crate) use self::{create::FirmwareKind, import::note_dropped_settings};
+
 use std::time::Duration;
 
 use clap::{Args, Subcommand};

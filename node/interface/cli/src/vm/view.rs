@@ -321,6 +321,7 @@ pub(crate) mod tests {
             size_bytes: 10 << 30,
             boot,
             serial: "volume-8".into(),
+            made_with_vm: false,
             sata: false,
         };
         let vm = VmView { kernel: String::new(), disks: vec![disk("root", true), disk("data", false)], ..web() };

@@ -181,6 +181,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("volume undelete", "list of deleted"),
     ("volume undelete OLD", "volume"),
     ("apply", "list of step"),
+    ("export", "site-file"),
     ("image add", "image"),
     ("image delete", "image"),
     ("image list", "list of image"),

@@ -229,6 +229,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("bulk-result", JsonShape::of::<BulkResult>()),
         ("image", JsonShape::of::<ImageView>()),
         ("sso", JsonShape::of::<SingleSignOnView>()),
+        ("site-file", JsonShape::of::<crate::export::ExportedSite>()),
         ("step", JsonShape::of::<pollux_provision::Step>()),
         ("why", JsonShape::of::<PlacementExplanationView>()),
     ]

@@ -1,0 +1,154 @@
+//! Asks the cluster during a plan whether a change could be applied. Above all, Terraform must not destroy an object
+//! whose replacement it cannot create.
+//!
+//! Terraform plans one resource at a time, after those that it refers to, and all in one process. So this remembers the
+//! images and volumes that the plan creates. It plans a replacement as a creation, without naming the old object, so
+//! this remembers that too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+use pollux_api::{ApiError, ErrorCode, ErrorKind};
+use pollux_http::client::ApiClient;
+use pollux_provision::{Action, PlanOptions, ResourceKind, Site, Step, found, plan, plan_replacement};
+
+use crate::{
+    attributes::{Usage, Values, has_unknown},
+    resource::{Kind, filled_in, name_of},
+};
+
+/// The attributes without which a dry run is still valid.
+const OPTIONAL_FOR_CHECK: [&str; 5] = ["user_data", "ssh_keys", "ip", "notes", "tags"];
+
+/// The reason why a change would fail.
+pub(crate) enum Objection {
+    /// It ends the plan.
+    Error(ApiError),
+    /// Another resource, or another key, may remove the cause before the change is applied.
+    Warning(ApiError),
+}
+
+/// The resources that this run of Terraform has shown so far.
+#[derive(Default)]
+pub(crate) struct PlanChecker(Mutex<Seen>);
+
+#[derive(Default)]
+struct Seen {
+    /// The existing objects, by their kind and the name that their replacement would have.
+    existing: BTreeMap<(&'static str, String), Values>,
+    new_images: BTreeSet<String>,
+    new_volumes: BTreeSet<String>,
+}
+
+impl PlanChecker {
+    /// Records an object in the state. A new one of this name replaces it.
+    pub(crate) fn remember(&self, kind: &'static dyn Kind, name: &str, prior: &Values) {
+        self.0.lock().existing.insert((kind.noun(), name.to_owned()), prior.clone());
+    }
+
+    pub(crate) async fn check_destroy(
+        &self,
+        client: &ApiClient,
+        kind: &'static dyn Kind,
+        prior: &Values,
+    ) -> Result<(), Objection> {
+        found(kind.check_destroy(client, name_of(prior), prior).await).map(drop).map_err(classify)
+    }
+
+    pub(crate) async fn check_update(
+        &self,
+        client: &ApiClient,
+        kind: &'static dyn Kind,
+        prior: &Values,
+        planned: &Values,
+    ) -> Result<(), Objection> {
+        // A value that is not known yet is taken as unchanged.
+        let site = kind.site(&filled_in(planned.clone(), prior)).map_err(Objection::Error)?;
+        let site = self.with_new_dependencies(site);
+        let steps = Box::pin(plan(client, &site, PlanOptions::default())).await.map_err(classify)?;
+        own_step(&site, steps).and_then(|step| step.error).map_or(Ok(()), |error| Err(classify(error)))
+    }
+
+    pub(crate) async fn check_create(
+        &self,
+        client: &ApiClient,
+        kind: &'static dyn Kind,
+        planned: &Values,
+    ) -> Result<(), Objection> {
+        let name = name_of(planned);
+        if name.is_empty() {
+            return Ok(());
+        }
+        let old = {
+            let mut seen = self.0.lock();
+            match kind.noun() {
+                "image" => drop(seen.new_images.insert(name.to_owned())),
+                "volume" => drop(seen.new_volumes.insert(name.to_owned())),
+                _ => {}
+            }
+            seen.existing.get(&(kind.noun(), name.to_owned())).cloned()
+        };
+        let mut replaced = None;
+        if let Some(old) = old {
+            replaced = found(kind.check_destroy(client, name_of(&old), &old).await).map_err(unless_denied)?;
+        }
+
+        let mut inputs = kind.names_of(&[Usage::Required, Usage::Optional, Usage::Identity, Usage::AtCreation]);
+        inputs.retain(|input| planned.get(*input).is_some_and(has_unknown) && !OPTIONAL_FOR_CHECK.contains(input));
+        if let Some(unknown) = inputs.first() {
+            let message =
+                format!("the new {} {name} cannot be checked, because `{unknown}` is not known yet", kind.noun());
+            let error = ApiError::new(ErrorCode::FailedPrecondition, message)
+                .todo("the old one is destroyed even if the new one cannot be created");
+            return if replaced.is_some() { Err(Objection::Warning(error)) } else { Ok(()) };
+        }
+        let site = self.with_new_dependencies(kind.site(planned).map_err(Objection::Error)?);
+
+        let (steps, objection): (_, fn(ApiError) -> Objection) = match &replaced {
+            Some(replaced) => (Box::pin(plan_replacement(client, &site, replaced)).await, unless_denied),
+            None => (Box::pin(plan(client, &site, PlanOptions::default())).await, classify),
+        };
+        match own_step(&site, steps.map_err(objection)?) {
+            Some(Step { action: Action::Create, error, .. }) => error.map_or(Ok(()), |error| Err(objection(error))),
+            _ => Err(objection(kind.already_exists(name))),
+        }
+    }
+
+    /// Declares the images and volumes that the site's VM needs and the plan creates, so that they count as available.
+    fn with_new_dependencies(&self, mut site: Site) -> Site {
+        let seen = self.0.lock();
+        for vm in site.vms.values() {
+            for image in vm.from.iter().filter(|image| seen.new_images.contains(*image)) {
+                site.images.entry(image.clone()).or_default();
+            }
+            for volume in vm.settings.volumes.iter().filter(|volume| seen.new_volumes.contains(*volume)) {
+                site.volumes.entry(volume.clone()).or_default();
+            }
+        }
+        site
+    }
+}
+
+/// The step for the resource itself, rather than for one of its dependencies.
+fn own_step(site: &Site, steps: Vec<Step>) -> Option<Step> {
+    steps.into_iter().find(|step| site.vms.is_empty() || step.kind == ResourceKind::Vm)
+}
+
+/// A plan may be made with a key that can only read.
+fn unless_denied(error: ApiError) -> Objection {
+    if error.kind == ErrorKind::Forbidden { Objection::Warning(error) } else { Objection::Error(error) }
+}
+
+/// Judges the refusal of a change that destroys nothing before it fails.
+fn classify(error: ApiError) -> Objection {
+    let may_pass = matches!(error.kind, ErrorKind::NotFound | ErrorKind::Unavailable)
+        || matches!(
+            error.code,
+            ErrorCode::InvalidPath
+                | ErrorCode::AlreadyExists
+                | ErrorCode::InvalidVolumeState
+                | ErrorCode::QuotaExceeded
+                | ErrorCode::OperationInProgress
+        );
+    if may_pass { Objection::Warning(error) } else { unless_denied(error) }
+}

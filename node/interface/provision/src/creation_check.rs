@@ -1,0 +1,174 @@
+//! Checks that a volume, an image or a VM could be created, without creating it.
+
+use pollux_api::{ApiError, CloudInit, CreateVm, ErrorCode, PlanVm, VmPlan, VmView};
+use pollux_cloud_init::{seed::normalize_user_data, static_addresses::network_config};
+use pollux_http::client::ApiClient;
+use pollux_state::{id::MacAddr, limits::VOLUME_BYTES, validation::check_name};
+
+use crate::{
+    inventory::{Inventory, found},
+    resources::{Site, VmResource, VolumeResource},
+};
+
+/// The name under which a VM's replacement is checked, while the VM still exists.
+const STAND_IN_NAME: &str = "replacement-check";
+
+/// A VM that is deleted before a new one is created.
+#[derive(Debug, Clone)]
+pub struct ReplacedVm {
+    /// The VM.
+    pub vm: VmView,
+    /// The volumes that are deleted with it.
+    pub deleted_volumes: Vec<String>,
+}
+
+pub(crate) fn check_new_name(kind: &str, name: &str) -> Result<(), ApiError> {
+    check_name(kind, name).map_err(|refusal| ApiError::invalid(refusal.to_string()))
+}
+
+pub(crate) async fn check_new_volume(client: &ApiClient, name: &str, volume: &VolumeResource) -> Result<(), ApiError> {
+    check_new_name("name", name)?;
+    if !VOLUME_BYTES.contains(&volume.size_bytes) {
+        let message = format!("volume {name} would have {} bytes", volume.size_bytes);
+        let todo = format!("give {} MiB to {} TiB", VOLUME_BYTES.start() >> 20, VOLUME_BYTES.end() >> 40);
+        return Err(ApiError::invalid(message).volume(name).todo(todo));
+    }
+    check_pools(client, &volume.pools).await
+}
+
+pub(crate) async fn check_pools(client: &ApiClient, named: &[String]) -> Result<(), ApiError> {
+    if named.is_empty() {
+        return Ok(());
+    }
+    let pools = client.pools().await?;
+    let is_missing = |name: &&String| pools.iter().all(|pool| pool.place != **name);
+    let Some(missing) = named.iter().find(is_missing) else { return Ok(()) };
+    let error = ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool {missing}"));
+    Err(error.pool(missing).todo("give it as NODE:POOL; see `pollux pool list`"))
+}
+
+/// Checks a new VM by a dry run. Volumes that are not available yet are left out of it, and an empty disk stands in for
+/// an image that does not exist yet.
+pub(crate) async fn check_new_vm(
+    client: &ApiClient,
+    site: &Site,
+    inventory: &Inventory,
+    name: &str,
+    replaced: Option<&ReplacedVm>,
+) -> Result<(), ApiError> {
+    let resource = &site.vms[name];
+    let mut vm = resource.to_create(site, name, |other| inventory.vms.contains_key(other));
+    let is_awaited = |volume: &String| match inventory.volumes.get(volume) {
+        Some(volume) => replaced.is_some_and(|old| volume.vm.as_ref() == Some(&old.vm.name)),
+        None => site.volumes.contains_key(volume),
+    };
+    let lacks_disks = leave_out_volumes(&mut vm, is_awaited);
+    match replaced {
+        Some(old) => check_replacement(client, site, inventory, (vm, lacks_disks), old).await,
+        None => match dry_run(client, site, inventory, resource, (vm, lacks_disks)).await {
+            // The stand-ins get names that the real VM does not need.
+            Err(error) if error.code == ErrorCode::AlreadyExists && lacks_disks && resource.from.is_none() => Ok(()),
+            planned => planned.map(drop),
+        },
+    }
+}
+
+/// Removes these volumes from a request. Returns true if there were any.
+fn leave_out_volumes(vm: &mut CreateVm, is_awaited: impl Fn(&String) -> bool) -> bool {
+    let complete = vm.clone();
+    vm.volumes.retain(|volume| !is_awaited(volume));
+    vm.discs.retain(|volume| !is_awaited(volume));
+    vm.firmware_vars.take_if(|volume| is_awaited(volume));
+    vm.tpm_state.take_if(|volume| is_awaited(volume));
+    if *vm == complete {
+        return false;
+    }
+    // Both count the disks.
+    vm.buses.clear();
+    vm.boot_order.clear();
+    true
+}
+
+async fn dry_run(
+    client: &ApiClient,
+    site: &Site,
+    inventory: &Inventory,
+    resource: &VmResource,
+    (mut vm, lacks_disks): (CreateVm, bool),
+) -> Result<VmPlan, ApiError> {
+    let Some(image_name) = &resource.from else {
+        let new_disk = lacks_disks && vm.volumes.is_empty();
+        return client.plan_vm(&PlanVm { vm, new_disk, pools: Vec::new(), installer: false }).await;
+    };
+    if let Some(image) = inventory.images.get(image_name) {
+        return client.plan_vm_from_image(image_name, &resource.to_clone(vm, image)).await;
+    }
+    if !site.images.contains_key(image_name) {
+        let error = ApiError::new(ErrorCode::ImageNotFound, format!("there is no image called {image_name}"));
+        return Err(error.todo("see `pollux image list`"));
+    }
+    resource.cloud_init.iter().try_for_each(|settings| check_cloud_init(settings, vm.nics.len()))?;
+    vm.buses.clear();
+    vm.boot_order.clear();
+    client.plan_vm(&PlanVm { vm, new_disk: true, pools: resource.pools.clone(), installer: false }).await
+}
+
+fn check_cloud_init(settings: &CloudInit, nics: usize) -> Result<(), ApiError> {
+    if !settings.user_data.trim().is_empty() {
+        normalize_user_data(&settings.user_data)
+            .map_err(|error| ApiError::invalid(format!("invalid user data: {error}")))?;
+    }
+    if !settings.addresses.is_empty() {
+        network_config(&vec![MacAddr([0; 6]); nics], &settings.addresses)
+            .map_err(|error| ApiError::invalid(format!("invalid addresses: {error}")))?;
+    }
+    Ok(())
+}
+
+/// Checks a VM under another name, and without the MAC addresses that the old one gives up.
+async fn check_replacement(
+    client: &ApiClient,
+    site: &Site,
+    inventory: &Inventory,
+    (mut vm, lacks_disks): (CreateVm, bool),
+    old: &ReplacedVm,
+) -> Result<(), ApiError> {
+    let name = vm.name.clone();
+    let resource = &site.vms[&name];
+    check_new_name("name", &name)?;
+    if let Some(deleted) = resource.named_volumes().find(|volume| old.deleted_volumes.contains(volume)) {
+        let message = format!("volume {deleted} is deleted with the old VM {}", old.vm.name);
+        return Err(ApiError::invalid(message).volume(deleted).todo("do not list it among the volumes"));
+    }
+    // As long as the real name, which must leave room for the names of the volumes.
+    let stand_in = format!("{STAND_IN_NAME:x<width$}", width = name.len());
+    vm.name.clone_from(&stand_in);
+    for nic in &mut vm.nics {
+        nic.mac.take_if(|mac| old.vm.nics.iter().any(|old| old.mac.eq_ignore_ascii_case(mac)));
+    }
+    let old_disk_bytes = old.vm.disks.first().map_or(0, |disk| disk.size_bytes);
+    let is_no_larger = vm.vcpus() <= old.vm.vcpus
+        && vm.memory_mib() <= old.vm.memory_mib
+        && resource.disk_bytes.is_none_or(|bytes| bytes <= old_disk_bytes);
+
+    let plan = match dry_run(client, site, inventory, resource, (vm, lacks_disks)).await {
+        // The dry run counts both VMs.
+        Err(error) if error.code == ErrorCode::QuotaExceeded && is_no_larger => None,
+        planned => planned.map(Some).map_err(|error| ApiError {
+            message: error.message.replace(&stand_in, &name),
+            todo: error.todo.replace(&stand_in, &name),
+            ..error
+        })?,
+    };
+    for volume in plan.iter().flat_map(|plan| &plan.new_volumes) {
+        let volume = volume.replacen(&stand_in, &name, 1);
+        // A cloud-init disk takes any free name.
+        let needs_name = volume != format!("{name}-seed") && (resource.from.is_some() || volume != name);
+        if needs_name && !old.deleted_volumes.contains(&volume) && found(client.volume(&volume).await)?.is_some() {
+            let message = format!("volume {volume} stays, and the new VM {name} needs that name for one of its own");
+            let todo = format!("rename or delete it first: `pollux volume rename {volume} NAME`");
+            return Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(&volume).todo(todo));
+        }
+    }
+    Ok(())
+}

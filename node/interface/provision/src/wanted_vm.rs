@@ -1,0 +1,182 @@
+//! Turns the declaration of a VM into the request that creates it, or into the definition that an existing VM should have.
+
+use pollux_api::{ApiError, CreateVm, Firmware, ImageView, NicModel, VmFromImage, VmView, vm_file::VmSpecFile};
+use pollux_state::{limits::NIC_MTU_DEFAULT, own_volumes::is_named_after, vlan::VlanTrunk};
+use serde_json::Value;
+
+use crate::{
+    inventory::Inventory,
+    resources::{Site, VmResource},
+};
+
+impl VmResource {
+    /// The request for a new VM, without the rules about VMs that do not exist yet.
+    pub(crate) fn to_create(&self, site: &Site, name: &str, exists: impl Fn(&String) -> bool) -> CreateVm {
+        let mut vm = CreateVm { name: name.to_owned(), managed_by: site.name.clone(), ..self.settings.clone().into() };
+        let is_known = |other: &String| exists(other) || !site.vms.contains_key(other);
+        vm.placement.apart_from.retain(is_known);
+        vm.placement.together_with.retain(is_known);
+        self.imply_firmware(&mut vm);
+        vm
+    }
+
+    /// Secure Boot needs UEFI, so a file need not say that.
+    fn imply_firmware(&self, vm: &mut CreateVm) {
+        if self.settings.secure_boot == Some(true) && self.settings.firmware.is_none() {
+            vm.firmware = Firmware::Uefi;
+        }
+    }
+
+    /// A request cannot tell `bios` from the default, which an image overrides. A complete file has always left the
+    /// choice to a template, and its VMs must not change their firmware.
+    fn insist_on_bios(&self, vm: &mut CreateVm, image: &ImageView) {
+        let may_override = self.only.is_some() || image.template.is_none();
+        if self.settings.firmware == Some(Firmware::Bios) && !vm.windows && may_override {
+            vm.firmware = Firmware::SeaBios;
+        }
+    }
+
+    pub(crate) fn to_clone(&self, mut vm: CreateVm, image: &ImageView) -> VmFromImage {
+        self.insist_on_bios(&mut vm, image);
+        let cloud_init = self.cloud_init.clone().or_else(|| image.expects_cloud_init().then(Default::default));
+        VmFromImage {
+            vm,
+            disk_bytes: self.disk_bytes,
+            pools: self.pools.clone(),
+            cloud_init: cloud_init.filter(|_| !self.no_cloud_init),
+        }
+    }
+
+    /// The complete definition that an existing VM should have, but for its disks.
+    pub(crate) fn wanted(&self, site: &Site, inventory: &Inventory, current: &CreateVm) -> Result<CreateVm, ApiError> {
+        let image = self.from.as_ref().map(|image| inventory.images.get(image));
+        let given = fields(&self.settings);
+        // The defaults that came from a deleted template are unknown.
+        let keys = self.only.clone().or_else(|| matches!(image, Some(None)).then(|| given.keys().cloned().collect()));
+        let wanted = if let Some(keys) = keys {
+            let mut merged = fields(&current.clone().into());
+            // The two keys are one setting.
+            if keys.contains("buses") || keys.contains("sata-disks") {
+                merged.retain(|key, _| key != "buses" && key != "sata-disks");
+            }
+            for key in keys {
+                match (merged.get_mut(&key), given.get(&key).cloned()) {
+                    (Some(Value::Object(old)), Some(Value::Object(new))) => old.extend(new),
+                    (_, Some(new)) => drop(merged.insert(key, new)),
+                    (_, None) => drop(merged.remove(&key)),
+                }
+            }
+            let merged = serde_json::from_value::<VmSpecFile>(merged.into());
+            let mut vm: CreateVm = merged.map_err(|error| ApiError::internal(error.to_string()))?.into();
+            for (nic, old) in vm.nics.iter_mut().zip(&current.nics) {
+                (nic.model, nic.mtu) = (nic.model.or(old.model), nic.mtu.or(old.mtu));
+            }
+            self.imply_firmware(&mut vm);
+            vm
+        } else {
+            let mut vm = self.to_create(site, &current.name, |_| true);
+            if let Some(image) = image.flatten() {
+                self.insist_on_bios(&mut vm, image);
+                vm = vm.with_image(image);
+            }
+            vm
+        };
+        Ok(resolve(wanted, current))
+    }
+
+    /// The disks that an existing VM should have: those from its image, and the declared ones in their order.
+    pub(crate) fn wanted_disks(&self, site: &Site, view: &VmView, current: &CreateVm) -> Vec<String> {
+        let declared = &self.settings.volumes;
+        let is_managed = self
+            .only
+            .as_ref()
+            .map_or(self.from.is_some() || !declared.is_empty() || !current.kernel.is_empty(), |it| {
+                it.contains("volumes")
+            });
+        if !is_managed {
+            return current.volumes.clone();
+        }
+        let is_own = |volume: &&String| !declared.contains(volume) && self.came_with_vm(site, view, volume);
+        let attached: Vec<_> = current.volumes.iter().filter(|it| declared.contains(it)).cloned().collect();
+        match declared.strip_prefix(attached.as_slice()) {
+            Some(new) => {
+                current.volumes.iter().filter(|it| is_own(it) || attached.contains(it)).chain(new).cloned().collect()
+            }
+            None => current.volumes.iter().filter(is_own).chain(declared).cloned().collect(),
+        }
+    }
+
+    /// True for a disk that the VM keeps although it is not declared.
+    fn came_with_vm(&self, site: &Site, view: &VmView, volume: &String) -> bool {
+        let Some(first) = view.disks.first().map(|disk| &disk.volume) else { return false };
+        if self.from.is_some() && volume == first {
+            return true;
+        }
+        if let Some(own) = &self.own_volumes {
+            return own.contains(volume);
+        }
+        if self.from.is_none() && self.only.is_none() || site.volumes.contains_key(volume) {
+            return false;
+        }
+        // Earlier versions recorded nothing at a rename, but a cloud-init disk tells the VM's first name.
+        let has_seed_of_first = view.disks.iter().any(|disk| disk.volume == format!("{first}-seed"));
+        view.disks.iter().any(|disk| disk.volume == *volume && disk.made_with_vm)
+            || is_named_after(volume, &view.name)
+            || has_seed_of_first && is_named_after(volume, first)
+    }
+}
+
+/// The keys that a file has, with their values.
+fn fields(file: &VmSpecFile) -> serde_json::Map<String, Value> {
+    fn without_nulls(value: Value) -> Value {
+        let Value::Object(fields) = value else { return value };
+        fields
+            .into_iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key, without_nulls(value)))
+            .collect()
+    }
+    without_nulls(serde_json::json!(file)).as_object().cloned().unwrap_or_default()
+}
+
+/// Fills in the defaults, and what the cluster has chosen, so that an unchanged VM equals its current definition.
+fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
+    for (index, nic) in vm.nics.iter_mut().enumerate() {
+        nic.mac = nic.mac.take().map(|mac| mac.to_lowercase()).or_else(|| current.nics.get(index)?.mac.clone());
+        nic.mtu.get_or_insert(NIC_MTU_DEFAULT);
+        if let Some(Ok(trunk)) = nic.trunk.as_deref().map(str::parse::<VlanTrunk>) {
+            nic.trunk = Some(trunk.to_string());
+        }
+        nic.model.take_if(|model| *model == NicModel::Virtio);
+    }
+    vm.tags = std::collections::BTreeSet::from_iter(vm.tags.iter().map(|tag| tag.to_lowercase())).into_iter().collect();
+    let or_current = |text: &String, current: &String| if text.is_empty() { current.clone() } else { text.clone() };
+    let keeps_variables = vm.firmware() == Firmware::Uefi && vm.has_secure_boot() == current.has_secure_boot();
+    CreateVm {
+        name: current.name.clone(),
+        memory_mib: Some(vm.memory_mib()),
+        vcpus: Some(vm.vcpus()),
+        screen: vm.has_screen() || !current.discs.is_empty(),
+        firmware: if vm.firmware() == current.firmware() && vm.windows == current.windows {
+            current.firmware
+        } else {
+            vm.firmware
+        },
+        secure_boot: Some(vm.has_secure_boot()),
+        tpm: Some(vm.has_tpm()),
+        firmware_vars: vm.firmware_vars.clone().or(current.firmware_vars.clone()).filter(|_| keeps_variables),
+        tpm_state: vm.tpm_state.clone().or(current.tpm_state.clone()).filter(|_| vm.has_tpm()),
+        machine: or_current(&vm.machine, &current.machine),
+        cpu: or_current(&vm.cpu, &current.cpu),
+        hotplug: vm.hotplug.or(current.hotplug),
+        rng: vm.rng.or(current.rng),
+        vmgenid: vm.vmgenid.or(current.vmgenid),
+        // An ISO is inserted for a while, and a VM does not change its site.
+        discs: current.discs.clone(),
+        volumes: current.volumes.clone(),
+        managed_by: current.managed_by.clone(),
+        start: true,
+        node: None,
+        ..vm
+    }
+}
