@@ -41,6 +41,7 @@ mod rebuilds;
 mod reconfigure;
 mod recycle_bin;
 mod replicas;
+mod reserves;
 mod restores;
 mod scope_enforcement;
 mod settings;
@@ -81,7 +82,7 @@ use crate::{
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     image::Images,
     job::NodeJob,
-    limits::{ClusterLimits, NAME_MAX, OPERATIONS_MAX, TRIGGER_MAX},
+    limits::{ClusterLimits, NAME_MAX, TRIGGER_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
     notifications::Notifications,
     operation::{Operation, OperationKind, OperationResult},
@@ -714,22 +715,6 @@ impl LogEntryApplier<'_> {
             self.bump_disk_generations(id);
         }
         Ok(generation)
-    }
-
-    fn reserve_operation_slot(&mut self) -> Result<(), Refusal> {
-        if self.state.operations.len() < OPERATIONS_MAX {
-            return Ok(());
-        }
-        // A volume that is still migrating depends on the result of its operation.
-        let needed = |op: OpId| self.state.migrating_volumes(op).next().is_some();
-        let finished = self.state.operations.values().filter(|it| it.ended.is_some());
-        let mut finished: Vec<(u64, OpId)> = finished.map(|it| (it.index, it.id)).collect();
-        finished.sort_unstable();
-        let Some((_, oldest)) = finished.into_iter().find(|(_, op)| !needed(*op)) else {
-            return Err(Refusal::full("running operations", OPERATIONS_MAX));
-        };
-        self.state.operations.remove(&oldest);
-        Ok(())
     }
 
     /// Records the operation that this proposal starts, in a reserved slot. Without `begun` it is queued.

@@ -128,6 +128,8 @@ pub const DISK_LAYOUTS_SINCE: u32 = 8;
 pub const IMAGE_FIRMWARE_SINCE: u32 = 8;
 /// The level from which a rename keeps track of the volumes that were created with a VM.
 pub const OWN_VOLUMES_SINCE: u32 = 8;
+/// The level from which a part of each shared limit is reserved for the cluster and its admins.
+pub const RESERVES_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.

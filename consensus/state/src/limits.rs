@@ -42,6 +42,12 @@ pub const VMS_MAX: usize = 8192;
 pub const TOKENS_MAX: usize = 2 * NODES_MAX;
 /// Operations remembered, running ones included. Finished ones make room for new ones, the earliest accepted first.
 pub const OPERATIONS_MAX: usize = 256;
+/// Running operations beyond those that admins may start, and as many again for the cluster's own.
+pub const RESERVED_OPERATIONS: usize = 128;
+/// All operations, with both reserves.
+pub const OPERATIONS_WITH_RESERVES_MAX: usize = OPERATIONS_MAX + 2 * RESERVED_OPERATIONS;
+/// Running operations on the VMs and volumes of a user with limits.
+pub const TEAM_OPERATIONS_MAX: usize = OPERATIONS_MAX / 2;
 /// Events remembered. The oldest make room for new ones. The loss of 20 hosts with 1,000 VMs writes about 18,000,
 /// rebuilds included.
 pub const EVENTS_MAX: usize = 32_768;
@@ -199,7 +205,7 @@ pub const HA_OVERRIDE_MS_MAX: u64 = 86_400_000;
 
 /// Delay before a lost replica is rebuilt, in milliseconds: from a daemon's restart to 30 days.
 pub const REBUILD_AFTER_MS: core::ops::RangeInclusive<u64> = 10_000..=30 * 86_400_000;
-/// Running rebuilds. They leave most of [`OPERATIONS_MAX`] to users.
+/// Running rebuilds. They fit into [`RESERVED_OPERATIONS`].
 pub const REBUILDS_MAX: usize = 64;
 /// Length of the reason for an automatic operation, in bytes. Longer ones are cut.
 pub const TRIGGER_MAX: usize = 256;

@@ -37,6 +37,7 @@ mod replicas;
 mod scheduler;
 mod shutdown;
 mod takeover_disk_rewinds;
+mod teams;
 mod vm_request_validation;
 mod volume_holds;
 mod volume_moves;

@@ -5,7 +5,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier};
+use super::{ApplyResult, LogEntryApplier, reserves::check_reserves};
 use crate::{
     ClusterState, Refusal,
     access_scope::AccessScope,
@@ -21,7 +21,8 @@ impl LogEntryApplier<'_> {
         let before = self.state.clone();
         let outcome = apply(self)?;
         tag_new_objects(&before, self.state, &scope);
-        let checked = check_changes(&before, self.state, &scope);
+        let checked =
+            check_changes(&before, self.state, &scope).and_then(|()| check_reserves(&before, self.state, &scope));
         if checked.is_err() {
             *self.state = before;
         }
@@ -34,7 +35,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The scope of the proposal's user. Operators without limits have one too, since they may not change who has access.
-    fn scope_to_enforce(&self) -> Option<AccessScope> {
+    pub(super) fn scope_to_enforce(&self) -> Option<AccessScope> {
         let name = self.proposal.user.as_ref().filter(|_| self.rules.enforce_scopes)?;
         // An import goes on after its user has been removed or signed out.
         let Some(user) = self.state.access.users.get(name) else { return self.proposal.scope.as_deref().cloned() };

@@ -7,8 +7,8 @@ use crate::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, Owner},
     limits::{
-        EVENTS_MAX, MIGRATIONS_PER_NODE_MAX, NODES_MAX, OPERATIONS_MAX, OUTCOMES_MAX, POOLS_MAX, REMOVED_MAX,
-        TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
+        EVENTS_MAX, MIGRATIONS_PER_NODE_MAX, NODES_MAX, OPERATIONS_WITH_RESERVES_MAX, OUTCOMES_MAX, POOLS_MAX,
+        REMOVED_MAX, TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
     },
     operation::{Operation, OperationKind},
     vm::{
@@ -44,7 +44,7 @@ impl ClusterState {
             ("removed nodes", self.removed.len(), REMOVED_MAX),
             ("tokens", self.tokens.len(), TOKENS_MAX),
             ("VMs", self.vms.len() + self.recycle_bin.vms.len(), VMS_MAX),
-            ("operations", self.operations.len(), OPERATIONS_MAX),
+            ("operations", self.operations.len(), OPERATIONS_WITH_RESERVES_MAX),
             ("events", self.events.len(), EVENTS_MAX),
             ("outcomes", self.outcomes.len(), OUTCOMES_MAX),
             ("pools", self.pools.len(), POOLS_MAX),

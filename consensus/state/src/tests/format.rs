@@ -584,7 +584,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     operation.trigger = Some("t".repeat(TRIGGER_MAX));
     operation.ended = Some((NOON, OperationResult::Failed { reason: text() }));
-    state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
+    state.operations =
+        (0..OPERATIONS_WITH_RESERVES_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
     let spec = state.vms[&VmId(0)].spec.clone();
     let network =

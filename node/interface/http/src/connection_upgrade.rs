@@ -1,6 +1,6 @@
 //! Upgrades a request's connection to a console or screen: raw for programs, a WebSocket for browsers.
 
-use std::{io, sync::Arc};
+use std::io;
 
 use axum::{
     body::Bytes,
@@ -14,15 +14,13 @@ use axum::{
 use futures::{SinkExt, StreamExt};
 use hyper_util::rt::TokioIo;
 use pollux_api::{ApiError, CONSOLES_MAX, ErrorCode};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    sync::OwnedSemaphorePermit,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
     caller::UserRevocationCheck,
     console::Duplex,
     dispatch::{ApiServerContext, HandlerResult, read},
+    shared_limit::Share,
 };
 
 /// Largest message of a WebSocket in either direction, in bytes.
@@ -32,7 +30,7 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 struct ConsoleAttachment {
     context: ApiServerContext,
     revoked: UserRevocationCheck,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 /// Handles a request for `what`, which uses `protocol`.
@@ -49,8 +47,9 @@ pub(crate) async fn attach(
             format!("a request for a {what} needs the header `Upgrade: {protocol}`, or must be a WebSocket request");
         return Err(ApiError::invalid(message).into());
     }
-    let permit = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
-        let message = format!("{CONSOLES_MAX} consoles are already attached through this daemon");
+    let permit = context.consoles.take(1, CONSOLES_MAX as u64).map_err(|exhausted| {
+        let message =
+            exhausted.message("consoles", format!("{CONSOLES_MAX} consoles are already attached through this daemon"));
         ApiError::new(ErrorCode::TooManyRequests, message).todo("detach one of them, or use another node")
     })?;
     let mut console = read(opening).await?;

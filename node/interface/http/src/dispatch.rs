@@ -19,10 +19,7 @@ use pollux_api::{
     request_codec::{self, ReadQuery},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{
-    sync::Semaphore,
-    time::{self, Instant},
-};
+use tokio::time::{self, Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{ApiBackend, REREAD_MS};
@@ -81,7 +78,7 @@ pub(crate) struct ApiServerContext {
     pub(crate) stop: CancellationToken,
     /// Consoles outlive the request that asked for them.
     pub(crate) tasks: TaskTracker,
-    pub(crate) consoles: Arc<Semaphore>,
+    pub(crate) consoles: crate::shared_limit::SharedLimit,
 }
 
 /// An API error as an HTTP response.

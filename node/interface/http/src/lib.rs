@@ -30,6 +30,7 @@ mod openapi;
 pub mod remote_cluster;
 mod routes;
 pub mod server;
+pub mod shared_limit;
 mod unix_socket_listener;
 
 pub use backend::{

@@ -12,13 +12,12 @@ use axum::{
 };
 use futures::{StreamExt, stream::BoxStream};
 use pollux_api::{
-    ApiError, BACKUP_DISK_PROTOCOL, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery,
-    EventsView, LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
+    ApiError, BACKUP_DISK_PROTOCOL, BODY_BYTES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsQuery, EventsView,
+    LOG_NEXT_HEADER, ListQuery, SCREEN_PROTOCOL, UserRole, VmSerialConsoleLog,
     console::PROTOCOL,
     request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
 use serde_json::{Map, Value};
-use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
@@ -30,6 +29,7 @@ use super::{
     },
     endpoint_table::{types::*, verbs},
     openapi::{self, ApiResponseFormat, ApiRoute, schema_of},
+    shared_limit::SharedLimit,
 };
 
 type ServerState = State<ApiServerContext>;
@@ -159,7 +159,7 @@ fn all() -> impl Iterator<Item = &'static ApiRoute> {
 
 /// All of the API.
 pub(crate) fn router(backend: Arc<dyn ApiBackend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
-    api_router().with_state(ApiServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
+    api_router().with_state(ApiServerContext { backend, stop, tasks, consoles: SharedLimit::default() })
 }
 
 /// The minimum role for a route. Unlisted routes require an admin.
@@ -200,7 +200,7 @@ pub(crate) fn metrics_only(backend: Arc<dyn ApiBackend>, stop: CancellationToken
         .route("/metrics", get(metrics))
         .fallback(async || ErrorResponse(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
         .method_not_allowed_fallback(no_such_method)
-        .with_state(ApiServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
+        .with_state(ApiServerContext { backend, stop, tasks, consoles: SharedLimit::default() })
 }
 
 /// Fails every request with `error`.

@@ -2,28 +2,48 @@
 
 use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, ImportExportJobView, VerificationView};
+use pollux_http::shared_limit::{Exhausted, Share, SharedLimit};
 use pollux_state::id::OpId;
 use tokio::sync::watch;
 
 /// Most jobs of one kind that a daemon runs at once.
-const RUNNING_MAX: usize = 4;
+const RUNNING_MAX: u64 = 4;
 /// Most jobs of one kind that a daemon remembers, including ended ones.
 const RETAINED_MAX: usize = 64;
 
-/// Jobs of one kind, oldest first.
-type JobList<V> = Vec<watch::Receiver<V>>;
+/// Jobs of one kind.
+#[derive(Debug)]
+struct JobList<V> {
+    /// Oldest first, each with its slot until it is seen to have ended.
+    jobs: Vec<(watch::Receiver<V>, Option<Share>)>,
+    slots: SharedLimit,
+}
 
-/// Adds a job, and evicts the oldest finished one if the list is full. `None`: too many are running.
-fn track<V>(jobs: &mut JobList<V>, view: V, has_ended: fn(&V) -> bool) -> Option<watch::Sender<V>> {
-    if jobs.iter().filter(|job| !has_ended(&job.borrow())).count() >= RUNNING_MAX {
-        return None;
+impl<V> Default for JobList<V> {
+    fn default() -> Self {
+        Self { jobs: Vec::new(), slots: SharedLimit::default() }
     }
-    if let Some(oldest) = jobs.iter().position(|job| has_ended(&job.borrow())).filter(|_| jobs.len() >= RETAINED_MAX) {
-        jobs.remove(oldest);
+}
+
+impl<V> JobList<V> {
+    /// Adds a job, and evicts the oldest finished one if the list is full.
+    fn track(&mut self, view: V, has_ended: fn(&V) -> bool) -> Result<watch::Sender<V>, Exhausted> {
+        for (job, slot) in &mut self.jobs {
+            slot.take_if(|_| has_ended(&job.borrow()));
+        }
+        let slot = self.slots.take(1, RUNNING_MAX)?;
+        let oldest_ended = self.views().position(|job| has_ended(&job.borrow()));
+        if let Some(oldest) = oldest_ended.filter(|_| self.jobs.len() >= RETAINED_MAX) {
+            self.jobs.remove(oldest);
+        }
+        let (sender, receiver) = watch::channel(view);
+        self.jobs.push((receiver, Some(slot)));
+        Ok(sender)
     }
-    let (sender, receiver) = watch::channel(view);
-    jobs.push(receiver);
-    Some(sender)
+
+    fn views(&self) -> impl DoubleEndedIterator<Item = &watch::Receiver<V>> {
+        self.jobs.iter().map(|(job, _)| job)
+    }
 }
 
 /// Lock order: the list, then the watch channel of one transfer.
@@ -37,9 +57,11 @@ impl ImportExportJobs {
     /// Adds a new one, with a number above `taken` and above all of this daemon's, unless too many are running.
     pub(crate) fn begin(&self, view: ImportExportJobView, taken: u64) -> Result<TransferProgress, ApiError> {
         let mut jobs = self.0.lock();
-        let view = ImportExportJobView { id: jobs.iter().map(|job| job.borrow().id).fold(taken, u64::max) + 1, ..view };
-        track(&mut jobs, view, ImportExportJobView::ended).ok_or_else(|| {
-            let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
+        let view =
+            ImportExportJobView { id: jobs.views().map(|job| job.borrow().id).fold(taken, u64::max) + 1, ..view };
+        jobs.track(view, ImportExportJobView::ended).map_err(|exhausted| {
+            let when_full = format!("{RUNNING_MAX} imports and exports are already running on this node");
+            let message = exhausted.message("imports and exports", when_full);
             ApiError::new(ErrorCode::LimitExceeded, message)
                 .todo("wait until one of them has ended, or use another node")
                 .busy()
@@ -49,12 +71,14 @@ impl ImportExportJobs {
     /// Adds one of an earlier daemon, which keeps its number.
     pub(crate) fn adopt(&self, view: ImportExportJobView) -> TransferProgress {
         let (sender, receiver) = watch::channel(view);
-        self.0.lock().push(receiver);
+        let mut list = self.0.lock();
+        let slot = list.slots.take(1, u64::MAX).ok();
+        list.jobs.push((receiver, slot));
         sender
     }
 
     pub(crate) fn find(&self, id: u64) -> Option<ImportExportJobView> {
-        self.0.lock().iter().find(|job| job.borrow().id == id).map(|job| job.borrow().clone())
+        self.0.lock().views().find(|job| job.borrow().id == id).map(|job| job.borrow().clone())
     }
 }
 
@@ -66,7 +90,7 @@ impl ReplicaVerifyJobs {
     /// Adds a verification, unless too many are running.
     pub(crate) fn register(&self, view: VerificationView) -> Result<watch::Sender<VerificationView>, ApiError> {
         let node = view.node.clone();
-        track(&mut self.0.lock(), view, |view| view.ended.is_some()).ok_or_else(|| {
+        self.0.lock().track(view, |view| view.ended.is_some()).map_err(|_| {
             let message = format!("{node} is already comparing the replicas of {RUNNING_MAX} volumes");
             ApiError::new(ErrorCode::LimitExceeded, message).node(node).todo("wait until one of them is done")
         })
@@ -74,6 +98,6 @@ impl ReplicaVerifyJobs {
 
     pub(crate) fn find(&self, op: OpId) -> Option<VerificationView> {
         let id = op.to_string();
-        self.0.lock().iter().rfind(|job| job.borrow().id == id).map(|job| job.borrow().clone())
+        self.0.lock().views().rfind(|job| job.borrow().id == id).map(|job| job.borrow().clone())
     }
 }

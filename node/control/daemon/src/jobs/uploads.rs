@@ -14,6 +14,7 @@ use bytesize::ByteSize;
 use futures::{StreamExt, stream::BoxStream};
 use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, ReserveUploadRequest, UPLOAD_PREFIX, UploadedFileView};
+use pollux_http::shared_limit::{Share, SharedLimit};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
 use tokio::{
@@ -21,8 +22,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Maximum pending uploads: a backup may consist of a year of incremental files.
-const UPLOADS_MAX: usize = 400;
+/// Maximum uploads. A user with limits gets half, and a backup may consist of a year of incremental files.
+const UPLOADS_MAX: u64 = 800;
 /// How long an upload waits for its content, and then for its import.
 const UPLOAD_TTL: Duration = Duration::from_secs(3_600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -43,6 +44,8 @@ pub(crate) struct UploadedImageFile {
     size_bytes: u64,
     is_complete: bool,
     since: Instant,
+    /// Its slot and its space.
+    _shares: [Share; 2],
 }
 
 /// The uploads of a node, by id. One that is being filled or imported is not among them.
@@ -53,6 +56,8 @@ pub(crate) struct UploadedImageStore {
     /// Held from the free space check until the allocation.
     /// Lock order: this, then `waiting`.
     allocating: Mutex<()>,
+    slots: SharedLimit,
+    space: SharedLimit,
 }
 
 impl UploadedImageFile {
@@ -99,7 +104,13 @@ impl UploadedImageStore {
         if let Err(error) = pollux_state_dir::dir::ignore_not_found(fs::remove_dir_all(&dir)) {
             tracing::warn!(%error, dir = %dir.display(), "earlier uploads could not be deleted");
         }
-        Self { dir, waiting: Mutex::default(), allocating: Mutex::default() }
+        Self {
+            dir,
+            waiting: Mutex::default(),
+            allocating: Mutex::default(),
+            slots: SharedLimit::default(),
+            space: SharedLimit::default(),
+        }
     }
 
     /// Allocates space for a file. Blocks.
@@ -115,23 +126,32 @@ impl UploadedImageStore {
             return Err(ApiError::invalid(format!("{name} is empty")).todo("copy or download it again"));
         }
         let _guard = self.allocating.lock();
-        if self.waiting.lock().len() >= UPLOADS_MAX {
-            let message = format!("{UPLOADS_MAX} uploads are already pending on this node");
-            return Err(ApiError::new(ErrorCode::TooManyRequests, message).todo("use another node"));
-        }
+        let slot = self.slots.take(1, UPLOADS_MAX).map_err(|exhausted| {
+            let message =
+                exhausted.message("uploads", format!("{UPLOADS_MAX} uploads are already pending on this node"));
+            ApiError::new(ErrorCode::TooManyRequests, message).todo("use another node")
+        })?;
         let created = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
         let dir = created.map_err(store_error)?;
         let free = statvfs(dir.path()).map(|it| it.f_bavail.saturating_mul(it.f_frsize)).map_err(store_error)?;
-        if free.saturating_sub(RESERVE_BYTES) < size_bytes {
+        let capacity = free.saturating_sub(RESERVE_BYTES) + self.space.in_use();
+        let space = self.space.take(size_bytes, capacity).map_err(|exhausted| {
             let [size, free, reserve] = [size_bytes, free, RESERVE_BYTES].map(|bytes| ByteSize(bytes).display().iec());
             let reason = format!(
                 "{name} needs {size}, but this node has {free} free in {}, of which {reserve} is reserved",
                 self.dir.display()
             );
-            return Err(ApiError::new(ErrorCode::InsufficientSpace, reason)
-                .todo("use another node, or copy the file to a host and import it there"));
-        }
-        let upload = UploadedImageFile { dir, name, size_bytes, is_complete: false, since: Instant::now() };
+            ApiError::new(ErrorCode::InsufficientSpace, exhausted.message("space for uploads", reason))
+                .todo("use another node, or copy the file to a host and import it there")
+        })?;
+        let upload = UploadedImageFile {
+            dir,
+            name,
+            size_bytes,
+            is_complete: false,
+            since: Instant::now(),
+            _shares: [slot, space],
+        };
         let file = File::create_new(upload.file()).map_err(store_error)?;
         fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(store_error)?;
         let view = upload.view(&id);

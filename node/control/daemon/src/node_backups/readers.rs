@@ -5,22 +5,24 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_backup::{BackupContents, BackupWorker, WorkerError, WorkerErrorKind};
+use pollux_http::shared_limit::{Share, SharedLimit};
 use pollux_state::backup::{BackupRepository, RepositoryId, RepositorySettings};
 use tokio::{sync::OnceCell, time::Instant};
 
 /// Backups that one host reads at the same time.
-const READERS_MAX: usize = 16;
+const READERS_MAX: u64 = 16;
 /// The time after which an unused reader ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A reader that meets damage is replaced after this long, in case the repository was repaired or pruned meanwhile.
 const REOPEN_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(crate) struct BackupReaders(Mutex<HashMap<(RepositoryId, u64), Arc<ReaderSlot>>>);
+pub(crate) struct BackupReaders(Mutex<HashMap<(RepositoryId, u64), Arc<ReaderSlot>>>, SharedLimit);
 
 struct ReaderSlot {
     settings: RepositorySettings,
     created: Instant,
+    _share: Share,
     used: Mutex<Instant>,
     /// All who wait for it share a failure.
     reader: OnceCell<Result<Arc<OpenBackup>, ApiError>>,
@@ -63,15 +65,17 @@ impl BackupReaders {
             *slot.used.lock() = now;
             return Ok(slot.clone());
         }
-        if all.len() >= READERS_MAX {
+        let share = self.1.take(1, READERS_MAX).or_else(|_| {
             all.retain(|_, slot| is_in_use(slot));
-        }
-        if all.len() >= READERS_MAX {
-            let message = format!("this host is reading {READERS_MAX} backups already");
-            return Err(ApiError::new(ErrorCode::TooManyRequests, message).todo("wait for a restore to finish"));
-        }
+            self.1.take(1, READERS_MAX)
+        });
+        let share = share.map_err(|exhausted| {
+            let message =
+                exhausted.message("backup readers", format!("this host is reading {READERS_MAX} backups already"));
+            ApiError::new(ErrorCode::TooManyRequests, message).todo("wait for a restore to finish")
+        })?;
         let (settings, used) = (repository.settings.clone(), Mutex::new(now));
-        let slot = Arc::new(ReaderSlot { settings, created: now, used, reader: OnceCell::new() });
+        let slot = Arc::new(ReaderSlot { settings, created: now, _share: share, used, reader: OnceCell::new() });
         all.insert(key, slot.clone());
         Ok(slot)
     }
