@@ -5,7 +5,7 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use serde::{Deserialize, Serialize};
 
 pub use crate::access_role::AccessRole;
-use crate::{UnixMs, access_scope::AccessScope, collections::Table, single_sign_on::SingleSignOn};
+use crate::{UnixMs, access_scope::AccessScope, collections::Table, quota::Quota, single_sign_on::SingleSignOn};
 
 /// A person or a program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +54,9 @@ pub struct AccessControl {
     /// Sign-in through an OpenID provider.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub single_sign_on: Option<Box<SingleSignOn>>,
+    /// By tag; at most [`crate::limits::QUOTAS_MAX`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quotas: BTreeMap<String, Quota>,
 }
 
 impl AccessControl {

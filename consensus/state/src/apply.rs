@@ -37,6 +37,7 @@ mod ownership;
 mod pair_member_replacement;
 mod pools;
 pub(crate) mod quorum_recovery;
+mod quotas;
 mod rebuilds;
 mod reconfigure;
 mod recycle_bin;

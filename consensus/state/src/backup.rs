@@ -162,6 +162,9 @@ pub struct BackupJobSettings {
     pub paused: bool,
     /// The time after which an unfinished backup is reported, in milliseconds.
     pub overdue_after_ms: u64,
+    /// Only admins without limits may delete its backups.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub protects_backups: bool,
     /// As [`crate::annotations::Annotations::managed_by`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub managed_by: String,

@@ -130,6 +130,8 @@ pub const IMAGE_FIRMWARE_SINCE: u32 = 8;
 pub const OWN_VOLUMES_SINCE: u32 = 8;
 /// The level from which a part of each shared limit is reserved for the cluster and its admins.
 pub const RESERVES_SINCE: u32 = 8;
+/// The level from which tags have quotas, and backup jobs can protect their backups.
+pub const QUOTAS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -147,6 +149,9 @@ impl Command {
             Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::Observed { .. } => AVAILABILITY_SINCE,
+            Self::Backup(
+                BackupCommand::CreateBackupJob { settings, .. } | BackupCommand::ChangeBackupJob { settings, .. },
+            ) if settings.protects_backups => QUOTAS_SINCE,
             Self::Backup(command) => command.level(),
             Self::AnnounceExit { .. } | Self::EndQuorum { .. } | Self::ShutDownCluster {} | Self::ResumeVms { .. } => {
                 SHUTDOWN_SINCE

@@ -61,6 +61,7 @@ pub mod operation;
 pub mod outage_event_dedup;
 pub mod own_volumes;
 pub mod placement;
+pub mod quota;
 pub mod rebuild;
 pub mod recycle_bin;
 mod refusal;

@@ -178,6 +178,8 @@ pub const EXTRA_HOST_INFO_MAX: usize = 16;
 pub const USERS_MAX: usize = 250;
 /// Tags, and networks, to which a user or a group is limited.
 pub const SCOPE_ITEMS_MAX: usize = 16;
+/// Tags that have a quota.
+pub const QUOTAS_MAX: usize = 256;
 /// Browser sessions of all users. Beyond this, the oldest ends.
 pub const SESSIONS_MAX: usize = 1024;
 /// Browser sessions of one user.

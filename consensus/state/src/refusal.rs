@@ -35,6 +35,9 @@ pub enum Refusal {
     /// The role of the proposal's user, or its limits, do not allow it.
     #[error("{0}")]
     Forbidden(String),
+    /// The entry of a user would exceed the quota of a tag.
+    #[error("{0}")]
+    QuotaExceeded(String),
     /// There is no notification channel of this name.
     #[error("there is no notification channel {0}")]
     NoSuchChannel(String),

@@ -88,6 +88,7 @@ impl LogEntryApplier<'_> {
             AccessCommand::SetProvider { provider } => self.set_provider(provider.as_deref())?,
             AccessCommand::SetGroupRole { group } => self.set_group_role(group)?,
             AccessCommand::RemoveGroupRole { group } => self.remove_group_role(group)?,
+            AccessCommand::SetQuota { tag, quota } => self.set_quota(tag, quota.as_deref())?,
         };
         self.end_stale_sessions();
         self.event(EventSubject::default(), text);

@@ -5,7 +5,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier, reserves::check_reserves};
+use super::{ApplyResult, LogEntryApplier, quotas::enforce_quotas, reserves::check_reserves};
 use crate::{
     ClusterState, Refusal,
     access_scope::AccessScope,
@@ -21,8 +21,9 @@ impl LogEntryApplier<'_> {
         let before = self.state.clone();
         let outcome = apply(self)?;
         tag_new_objects(&before, self.state, &scope);
-        let checked =
-            check_changes(&before, self.state, &scope).and_then(|()| check_reserves(&before, self.state, &scope));
+        let checked = check_changes(&before, self.state, &scope)
+            .and_then(|()| check_reserves(&before, self.state, &scope))
+            .and_then(|()| enforce_quotas(&before, self.state));
         if checked.is_err() {
             *self.state = before;
         }
@@ -74,10 +75,17 @@ fn sources<'a>(state: &'a ClusterState, new: &'a Volume) -> impl Iterator<Item =
     new.replicas.values().filter_map(|replica| state.volume_of_replica(replica.copies?))
 }
 
-/// The tags to which some user or group is limited.
+/// The tags to which some user or group is limited, or that have a quota.
 fn granting_tags(state: &ClusterState) -> impl Iterator<Item = &String> {
     let groups = state.access.single_sign_on.iter().flat_map(|it| &it.groups).map(|group| &group.scope);
-    state.access.users.values().map(|user| &user.scope).chain(groups).flat_map(|scope| &scope.tags)
+    state
+        .access
+        .users
+        .values()
+        .map(|user| &user.scope)
+        .chain(groups)
+        .flat_map(|scope| &scope.tags)
+        .chain(state.access.quotas.keys())
 }
 
 fn check_changes(before: &ClusterState, after: &ClusterState, scope: &AccessScope) -> Result<(), Refusal> {
@@ -133,7 +141,7 @@ fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotation
     let changed: BTreeSet<&String> = old.tags.symmetric_difference(&new.tags).collect();
     granting_tags(state).find(|tag| changed.contains(tag)).map_or(Ok(()), |tag| {
         Err(Refusal::Forbidden(format!(
-            "the tag {tag} gives users access, so only an admin without limits adds or removes it"
+            "the tag {tag} gives users access or has a quota, so only an admin without limits adds or removes it"
         )))
     })
 }

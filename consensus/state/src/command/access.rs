@@ -9,6 +9,7 @@ use crate::{
     UnixMs,
     access::AccessRole,
     access_scope::AccessScope,
+    quota::Quota,
     single_sign_on::{GroupRole, OidcProvider},
 };
 
@@ -92,6 +93,13 @@ pub enum AccessCommand {
         /// Name of the group.
         group: String,
     },
+    /// Set the quota of a tag. VMs and volumes that exceed it stay.
+    SetQuota {
+        /// The tag.
+        tag: String,
+        /// `None` removes it.
+        quota: Option<Box<Quota>>,
+    },
 }
 
 /// A user of the OpenID provider.
@@ -125,6 +133,7 @@ impl AccessCommand {
             | Self::SetProvider { .. }
             | Self::SetGroupRole { .. }
             | Self::RemoveGroupRole { .. } => crate::feature_level::TEAMS_SINCE,
+            Self::SetQuota { .. } => crate::feature_level::QUOTAS_SINCE,
         }
     }
 }

@@ -39,6 +39,7 @@ pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
         proof: Some(ProofSettings { check: Some("true".into()), timeout_ms: 60_000 }),
         paused: false,
         overdue_after_ms: DAY_MS,
+        protects_backups: false,
         managed_by: String::new(),
     }
 }

@@ -247,6 +247,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             damage: Some(crate::backup::RepositoryDamage { what: "config was damaged".into(), backups: [5].into() }),
         }
         .into(),
+        AccessCommand::SetQuota { tag: "shop".into(), quota: Some(largest_quota().into()) }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -276,6 +277,14 @@ fn every_kind_of_command_has_a_sample() {
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
         assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
     }
+}
+
+fn largest_quota() -> crate::quota::Quota {
+    let max = Some(u64::MAX);
+    let vm_limits =
+        crate::vm_limits::VmLimits { iops: max, disk_bytes_per_s: max, net_bytes_per_s: max, cpu_weight: max };
+    let priority = Some(VmPlacementPriority::Normal);
+    crate::quota::Quota { vcpus: max, memory_mib: max, storage_bytes: max, vm_limits, priority }
 }
 
 fn mail(text: impl Fn() -> String, recipients: usize) -> NotifyTarget {
@@ -600,6 +609,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.access = AccessControl {
         users: (0..USERS_MAX).map(|number| (format!("{number:u<OIDC_TEXT_MAX$}"), user.clone())).collect(),
         authority: vec![0xff; CERTIFICATE_MAX],
+        quotas: words(QUOTAS_MAX).into_iter().map(|tag| (tag, largest_quota())).collect(),
         sessions: (0..SESSIONS_MAX as u64).map(|number| (bytes(NodeId(number)), session)).collect(),
         single_sign_on: Some(
             crate::single_sign_on::SingleSignOn { provider: provider(), groups: vec![group; GROUPS_MAX] }.into(),

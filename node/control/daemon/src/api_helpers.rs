@@ -236,6 +236,9 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
             error(ErrorCode::ConcurrentModification).volume(volume)
         }
         Refusal::NotYours { vm, .. } | Refusal::WrongPhase { vm, .. } => error(ErrorCode::InvalidVmState).vm(vm),
+        Refusal::QuotaExceeded(_) => {
+            error(ErrorCode::QuotaExceeded).todo("see `pollux quota list`; an admin can raise it")
+        }
         Refusal::Full { .. } => error(ErrorCode::LimitExceeded),
         Refusal::Ended(_) => error(ErrorCode::OperationFinished),
         Refusal::Removed(node) => error(ErrorCode::InvalidNodeState).node(node),

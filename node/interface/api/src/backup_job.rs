@@ -43,6 +43,9 @@ pub struct SetBackupJob {
     pub paused: Option<bool>,
     /// The time after which an unfinished backup is reported, in milliseconds; by default six hours.
     pub overdue_after_ms: Option<u64>,
+    /// Only admins without limits may delete its backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protect_backups: Option<bool>,
     /// The site whose files define it.
     pub managed_by: Option<String>,
 }
@@ -78,6 +81,9 @@ pub struct BackupJobView {
     pub paused: bool,
     /// The time after which an unfinished backup is reported, in milliseconds.
     pub overdue_after_ms: u64,
+    /// Only admins without limits may delete its backups.
+    #[serde(default)]
+    pub protect_backups: bool,
     /// The site whose files define it; empty: none.
     #[serde(default)]
     pub managed_by: String,

@@ -43,6 +43,7 @@ mod operation;
 mod placement_explanation;
 mod pool;
 mod protection;
+mod quota;
 mod recycle_bin;
 mod replica_verification;
 mod repository;
@@ -117,6 +118,7 @@ pub use protection::{
     FailoverDrillRequest, LockstepCost, LockstepForecast, LockstepPreflight, MemoryVerifyProgressView, Protection,
     SecondaryCandidateView, SecondaryView, SetVmProtectionRequest, UnprotectedTimeView,
 };
+pub use quota::{QuotaView, SetQuota};
 pub use recycle_bin::{DeletedView, RecycleBinView, Undelete};
 pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 pub use repository::{

@@ -46,6 +46,7 @@ mod polling;
 mod pool;
 mod pool_selection;
 mod protection_loss;
+mod quota;
 mod remote;
 mod repo;
 mod snapshot;
@@ -167,6 +168,9 @@ enum CliCommand {
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
     User(user::UserSubcommand),
+    /// Quotas on the VMs and volumes that have a tag.
+    #[command(subcommand, arg_required_else_help = true, after_help = quota::EXAMPLES)]
+    Quota(quota::QuotaSubcommand),
     /// Single sign-on to the web UI, through an OpenID provider.
     #[command(subcommand, arg_required_else_help = true, after_help = sso::EXAMPLES)]
     Sso(sso::SsoSubcommand),
@@ -300,6 +304,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
         CliCommand::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
         CliCommand::Repo(verb) => Box::pin(repo::run(&context, verb)).await,
+        CliCommand::Quota(verb) => Box::pin(quota::run(&context, verb)).await,
         CliCommand::Sso(verb) => Box::pin(sso::run(&context, verb)).await,
         CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,
         CliCommand::Notify(verb) => Box::pin(notify::run(&context, verb)).await,

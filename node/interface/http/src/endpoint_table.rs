@@ -195,6 +195,13 @@ macro_rules! verbs {
                 Admin Write DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
             }
 
+            "Quotas on the VMs and volumes that have a tag."
+            Quotas {
+                Viewer Read GET "/v1/quotas" quotas() -> Vec<QuotaView>, "All quotas, with their usage";
+                Admin Write POST "/v1/quotas/{name}" set_quota(name): SetQuota -> QuotaView, "Set or replace the quota of a tag";
+                Admin Write DELETE "/v1/quotas/{name}" remove_quota(name) -> QuotaView, "Remove the quota of a tag";
+            }
+
             "Sign-in through an OpenID provider."
             SingleSignOn {
                 Admin Read GET "/v1/sso" single_sign_on() -> SingleSignOnView, "The OpenID provider, and the roles of its groups";
@@ -237,12 +244,12 @@ pub(crate) mod types {
         GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine,
         ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
         LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
-        PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup,
+        PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup, QuotaView,
         RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository,
         RemovedView, RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView, ReserveUploadRequest,
         ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole, SetBackupJob,
-        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetRepository,
-        SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView,
+        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetQuota,
+        SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView,
         SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView,
         UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan,
         VmView, VolumeFromImage, VolumeView,

@@ -29,7 +29,7 @@ const CLOSED_BELOW_PREFIXES: [&str; 5] = [
     "/v1/volumes/{name}/verify",
 ];
 
-const OPEN_ROUTES: [(&str, &str); 23] = [
+const OPEN_ROUTES: [(&str, &str); 24] = [
     ("GET", "/v1/access"),
     ("GET", "/v1/openapi.json"),
     ("GET", "/v1/cluster"),
@@ -39,6 +39,7 @@ const OPEN_ROUTES: [(&str, &str); 23] = [
     ("GET", "/v1/nodes/{name}/usage"),
     ("GET", "/v1/usage"),
     ("GET", "/v1/pools"),
+    ("GET", "/v1/quotas"),
     ("GET", "/v1/images"),
     ("GET", "/v1/images/{name}"),
     ("POST", "/v1/images/{name}/vms"),

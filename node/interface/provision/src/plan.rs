@@ -177,6 +177,9 @@ async fn plan_job(
     }
     step.compare("prove", &old.prove, &new.prove);
     step.compare("paused", &old.paused, &new.paused);
+    // A file that is older than this setting must not lift the protection.
+    let protect_backups =
+        settings.protect_backups.filter(|new| step.compare("protect-backups", &old.protect_backups, new));
     step.requests.push(Request::SetJob(Box::new(SetBackupJob {
         repository: Some(new.repository),
         vms: Some(vms),
@@ -187,6 +190,7 @@ async fn plan_job(
         prove_timeout_ms: new.prove.as_ref().and_then(|test| test.timeout_ms),
         check: new.prove.map(|test| test.check.unwrap_or_default()),
         paused: Some(new.paused),
+        protect_backups,
         ..SetBackupJob::default()
     })));
     Ok(())

@@ -238,3 +238,53 @@ fn a_team_runs_its_own_vms_on_its_own_networks() {
     assert_closed(console, "the tag");
     ann.run("volume show data").failed(3, &[]);
 }
+
+#[test]
+fn a_quota_binds_users_but_not_admins() {
+    let (mount, cluster, _) = two_teams();
+    let _mount = mount;
+    let ann = cluster.add_user("ann", "admin --tag shop");
+    cluster.run("quota set hr --vcpus 1").success();
+    cluster.run("quota set Shop --vcpus 3 --memory 1G --storage 8M").success();
+    cluster.run("quota set shop --iops 500 --cpu-weight 100 --priority normal").success();
+    cluster.run("vm set web --iops 100 --max-vcpus 4").success();
+    let quotas: Value = ann.run("quota list -o json").success().json();
+    assert!(quotas[0]["tag"] == "shop" && quotas[0]["used_vcpus"] == 1 && quotas[1].is_null(), "{quotas}");
+
+    ann.run("volume create data --size 1M --pool n1:fast").success();
+    ann.run("volume grow data --size 9M").failed(4, &["shop", "storage", "quota is 8"]);
+    ann.run("vm create second --volume data --vcpus 3 --no-start").failed(4, &["4 vCPUs", "quota is 3"]);
+    ann.run("vm create second --volume data --no-start").success();
+    assert_eq!(cluster.json("vm show second")["limits"]["iops"], 500);
+    for flags in ["--memory 1G", "--iops 501", "--cpu-weight 10000", "--priority high"] {
+        ann.run(&format!("vm set web {flags}")).failed(4, &["quota"]);
+    }
+    ann.run("vm set web --iops none").success();
+    assert_eq!(cluster.json("vm show web")["limits"]["iops"], 500);
+
+    // The VM's host proposes these.
+    ann.run("vm start web --wait").success();
+    ann.run("vm grow web --vcpus 4").failed(4, &["quota is 3"]);
+    cluster.run("quota set shop --storage 1M").success();
+    ann.run("snapshot create web more").failed(4, &["quota is 1"]);
+
+    cluster.run("vm set second --vcpus 8 --priority high").success();
+    ann.run("vm set second --vcpus 7 --notes smaller").success();
+    ann.run("quota remove shop").failed(DENIED, &["limited"]);
+}
+
+#[test]
+fn a_job_can_protect_its_backups_from_a_teams_admin() {
+    let cluster = TestCluster::with_pool();
+    cluster.add_vault("");
+    cluster.vm_with_disk("web", "--tag shop");
+    let ann = cluster.add_user("ann", "admin --tag shop");
+    cluster.run("backup job create nightly --vms all --at 02:00 --protect-backups").success();
+    cluster.run("backup job run nightly").success();
+    cluster.wait_json("backup job list", |jobs| !jobs[0]["last_success"].is_null() && jobs[0]["pending"] == 0);
+    let delete = format!("backup delete {} --yes", cluster.json("backup list")[0]["id"].as_str().unwrap());
+
+    ann.run(&delete).failed(DENIED, &["nightly"]);
+    cluster.run("backup job set nightly --protect-backups=no").success();
+    ann.run(&delete).success();
+}

@@ -47,6 +47,11 @@ impl StateMachineProptestDriver {
             .into(),
             11 => AccessCommand::EndSession { cookie }.into(),
             12 => AccessCommand::SetProvider { provider: (!action.one_in(8)).then(|| provider().into()) }.into(),
+            13 if action.one_in(3) => {
+                let vm_limits = crate::vm_limits::VmLimits { iops: Some(500), ..Default::default() };
+                let quota = crate::quota::Quota { vcpus: Some(4), vm_limits, ..Default::default() };
+                AccessCommand::SetQuota { tag: "shop".into(), quota: Some(quota.into()) }.into()
+            }
             13 if action.one_in(2) => AccessCommand::RemoveGroupRole { group: "staff".into() }.into(),
             _ => {
                 let group =

@@ -2,6 +2,7 @@
 
 pub(crate) mod https;
 pub(crate) mod https_ca;
+mod quotas;
 mod sign_in;
 mod single_sign_on;
 pub(crate) mod users;

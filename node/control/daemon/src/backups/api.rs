@@ -79,6 +79,14 @@ impl Backups for DaemonApiService {
             return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
         }
         let (worker, info) = self.find_backup(&repository, id).await?;
+        let is_protected =
+            |job: &&String| self.applied().backups.job_named(job).is_some_and(|job| job.settings.protects_backups);
+        if let Some(job) = info.job.as_ref().filter(is_protected) {
+            pollux_http::caller::require_role(
+                pollux_api::UserRole::Admin,
+                &format!("delete a backup of the job {job}"),
+            )?;
+        }
         if backups_in_use(&self.applied()).contains(&info.id) {
             return Err(ApiError::new(
                 ErrorCode::OperationInProgress,

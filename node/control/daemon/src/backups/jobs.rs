@@ -94,6 +94,7 @@ fn new_settings(state: &ClusterState, given: SetBackupJob) -> Result<BackupJobSe
         proof: None,
         paused: false,
         overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
+        protects_backups: false,
         managed_by: String::new(),
     };
     changed(state, defaults, given)
@@ -122,6 +123,7 @@ fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -
         }),
         paused: change.paused.unwrap_or(old.paused),
         overdue_after_ms: change.overdue_after_ms.unwrap_or(old.overdue_after_ms),
+        protects_backups: change.protect_backups.unwrap_or(old.protects_backups),
         managed_by: change.managed_by.unwrap_or(old.managed_by),
     })
 }
@@ -154,8 +156,18 @@ fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobV
 
 /// A job that has never run, and is next due `after` this time.
 fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings, after: UnixMs) -> BackupJobView {
-    let BackupJobSettings { repository, vms, schedule, zone, keep, proof, paused, overdue_after_ms, managed_by } =
-        settings;
+    let BackupJobSettings {
+        repository,
+        vms,
+        schedule,
+        zone,
+        keep,
+        proof,
+        paused,
+        overdue_after_ms,
+        protects_backups,
+        managed_by,
+    } = settings;
     let (VmSelection::AllExcept(ids) | VmSelection::Only(ids)) = &vms;
     let names = ids.iter().filter_map(|id| Some(state.vms.get(id)?.spec.name.clone())).collect();
     let next_run = || schedule.parse::<Schedule>().ok()?.next_due(after, &time_zone(&zone).ok()?);
@@ -170,6 +182,7 @@ fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings
         prove: proof.map(|it| ProveBackup { check: it.check, timeout_ms: Some(it.timeout_ms) }),
         paused,
         overdue_after_ms,
+        protect_backups: protects_backups,
         managed_by,
         last_success: None,
         pending: 0,

@@ -232,7 +232,7 @@ pub(crate) fn protection_to_api(value: Protection) -> pollux_api::Protection {
     }
 }
 
-fn limits_from_api(limits: pollux_api::VmLimits) -> VmLimits {
+pub(crate) fn limits_from_api(limits: pollux_api::VmLimits) -> VmLimits {
     let pollux_api::VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight } = limits;
     VmLimits { iops, disk_bytes_per_s, net_bytes_per_s, cpu_weight }
 }
@@ -256,7 +256,7 @@ pub(crate) fn watchdog_to_api(value: GuestWatchdogAction) -> pollux_api::GuestWa
     }
 }
 
-fn priority_from_api(value: pollux_api::VmPlacementPriority) -> VmPlacementPriority {
+pub(crate) fn priority_from_api(value: pollux_api::VmPlacementPriority) -> VmPlacementPriority {
     match value {
         pollux_api::VmPlacementPriority::High => VmPlacementPriority::High,
         pollux_api::VmPlacementPriority::Normal => VmPlacementPriority::Normal,

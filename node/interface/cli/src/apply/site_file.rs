@@ -76,11 +76,24 @@ struct JobEntry {
     check: Option<String>,
     prove_timeout: Option<String>,
     paused: Option<bool>,
+    protect_backups: Option<bool>,
 }
 
 impl JobEntry {
     fn into_settings(self) -> Result<SetBackupJob, CliError> {
-        let Self { vms, except, schedule, repository, zone, keep, prove, check, prove_timeout, paused } = self;
+        let Self {
+            vms,
+            except,
+            schedule,
+            repository,
+            zone,
+            keep,
+            prove,
+            check,
+            prove_timeout,
+            paused,
+            protect_backups,
+        } = self;
         if vms.is_some() && !except.is_empty() {
             return Err(CliError::usage("it has both `vms` and `except`; give one of them"));
         }
@@ -96,6 +109,7 @@ impl JobEntry {
             check,
             prove_timeout_ms: timeout.map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
             paused,
+            protect_backups,
             ..SetBackupJob::default()
         })
     }

@@ -80,6 +80,9 @@ pub(crate) struct JobArgs {
     /// The time after which an unfinished backup is reported; by default 6h.
     #[arg(long, value_name = "TIME", value_parser = duration_ms)]
     overdue_after: Option<u64>,
+    /// Let only admins without limits delete its backups.
+    #[arg(long, value_name = "YES|NO", num_args = 0..=1, require_equals = true, default_missing_value = "yes", action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    protect_backups: Option<bool>,
 }
 
 impl JobArgs {
@@ -105,6 +108,7 @@ impl JobArgs {
             prove_timeout_ms: self.proof.prove_timeout,
             paused: None,
             overdue_after_ms: self.overdue_after,
+            protect_backups: self.protect_backups,
         };
         Ok((self.job.name, settings))
     }

@@ -234,7 +234,7 @@ impl From<WatchdogActionArg> for GuestWatchdogAction {
 
 /// The priority of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum VmPriorityArg {
+pub(crate) enum VmPriorityArg {
     /// Before all others.
     High,
     /// Before those with a low priority.

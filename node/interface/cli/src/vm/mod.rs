@@ -34,7 +34,10 @@ pub(super) mod view;
 pub(super) mod wait;
 mod why;
 
-pub(crate) use self::{create::FirmwareKind, import::note_dropped_settings};
+pub(crate) use self::{
+    create::{FirmwareKind, VmPriorityArg},
+    import::note_dropped_settings,
+};
 
 use std::time::Duration;
 
