@@ -132,6 +132,9 @@ pub const OWN_VOLUMES_SINCE: u32 = 8;
 pub const RESERVES_SINCE: u32 = 8;
 /// The level from which tags have quotas, and backup jobs can protect their backups.
 pub const QUOTAS_SINCE: u32 = 8;
+/// The level from which each group's networks count for its own tags, a trunk needs no untagged network, a shared volume
+/// keeps its tags, similar tags count as one, and a user of the provider is known by their ID there.
+pub const EXACT_SCOPES_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     access_role::AccessRole,
     access_scope::AccessScope,
+    feature_level::EXACT_SCOPES_SINCE,
     invalid_setting::InvalidSetting,
     limits::{OIDC_CERTIFICATES_MAX, OIDC_TEXT_MAX, SCOPE_ITEMS_MAX},
     notifications::Secret,
@@ -54,20 +55,46 @@ pub struct GroupRole {
     pub scope: AccessScope,
 }
 
+/// The rights of a member of some groups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rights {
+    /// The highest role of those groups.
+    pub role: AccessRole,
+    /// The sum of the limits of the groups with that role.
+    pub scope: AccessScope,
+    /// As [`User::grants`](crate::access::User::grants).
+    pub grants: Vec<usize>,
+}
+
 impl SingleSignOn {
-    /// The rights of a member of these groups: the highest role, for what the groups with that role are limited to.
+    /// The rights of a member of these groups, by the rules of this cluster level.
     #[must_use]
-    pub fn rights_of(&self, groups: &[String]) -> Option<(AccessRole, AccessScope)> {
-        let own = || self.groups.iter().filter(|it| groups.contains(&it.group));
-        // Joining a limit on tags with a limit on networks would lift both, so only limits of the same kind are joined.
-        let rank = |it: &GroupRole| (it.role, it.scope.tags.is_empty(), it.scope.networks.is_empty());
-        let best = own().map(rank).max()?;
+    pub fn rights_of(&self, groups: &[String], level: u32) -> Option<Rights> {
+        let own = || self.groups.iter().enumerate().filter(|(_, grant)| groups.contains(&grant.group));
+        let is_exact = level >= EXACT_SCOPES_SINCE;
+        let rank = |GroupRole { role, scope, .. }: &GroupRole| {
+            if is_exact {
+                (*role, scope.is_unlimited(), false)
+            } else {
+                // Their sum would lift both limits, so only limits of the same kind are joined.
+                (*role, scope.tags.is_empty(), scope.networks.is_empty())
+            }
+        };
+        let best = own().map(|(_, grant)| rank(grant)).max()?;
+        let (mut grants, counted): (Vec<_>, Vec<_>) = own().filter(|(_, grant)| rank(grant) == best).unzip();
+
         let mut scope = AccessScope::default();
-        for group in own().filter(|it| rank(it) == best) {
-            join(&mut scope.tags, &group.scope.tags);
-            join(&mut scope.networks, &group.scope.networks);
+        for grant in &counted {
+            join(&mut scope.tags, &grant.scope.tags);
+            join(&mut scope.networks, &grant.scope.networks);
         }
-        Some((best.0, scope))
+        if counted.iter().any(|grant| grant.scope.tags.is_empty()) {
+            scope.tags.clear();
+        }
+        if !is_exact || grants.len() == 1 {
+            grants.clear();
+        }
+        Some(Rights { role: best.0, scope, grants })
     }
 }
 

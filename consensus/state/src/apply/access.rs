@@ -1,6 +1,6 @@
 //! Adds, changes and removes users.
 
-use alloc::format;
+use alloc::{format, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
@@ -37,7 +37,10 @@ impl LogEntryApplier<'_> {
                     return Err(Refusal::full("users", USERS_MAX));
                 }
                 let text = format!("user {name} was added as {}{scope}", role.name());
-                users.insert(name.clone(), User { role: *role, key: *key, since, scope, subject: None });
+                users.insert(
+                    name.clone(),
+                    User { role: *role, key: *key, since, scope, subject: None, grants: Vec::new() },
+                );
                 text
             }
             AccessCommand::SetRole { name, role, scope } => {

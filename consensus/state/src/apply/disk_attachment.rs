@@ -1,20 +1,21 @@
 //! Attaches and detaches the volumes of stopped VMs. The writer of a VM's volumes changes together with the VM's owner
 //! (safety rules 1 and 4).
 
-use alloc::{format, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use super::{
     ApplyResult, EventSubject, LogEntryApplier,
     restores::{check_not_in_test, check_restored},
+    scope_enforcement::granting_tags,
     volume_holds::check_complete,
     volume_snapshots::check_writable,
 };
 use crate::{
     annotations::Annotations,
     command::{ApplyOutcome, BackupCommand, Command, Refusal},
-    feature_level::{LARGE_GUESTS_SINCE, QUEUED_ATTACH_CHECK_SINCE},
+    feature_level::{EXACT_SCOPES_SINCE, LARGE_GUESTS_SINCE, QUEUED_ATTACH_CHECK_SINCE},
     id::{Generation, VmId, VolumeId},
-    limits::DISKS_MAX_LEVEL_6,
+    limits::{DISKS_MAX_LEVEL_6, TAGS_MAX},
     operation::{Operation, OperationKind},
     vm::{AttachedDisk, DesiredVmState, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
     volume::Volume,
@@ -165,12 +166,25 @@ impl LogEntryApplier<'_> {
     /// Attaches or detaches a volume, and returns its new generation. A detached volume keeps the tags of its VM, so
     /// that the same users have access to it.
     pub(super) fn set_user(&mut self, id: VolumeId, user: Option<VmId>) -> Generation {
-        let inherited = self.state.volumes.get(&id).filter(|_| user.is_none()).map(|it| self.state.tags_of(it).clone());
+        let Some(volume) = self.state.volumes.get(&id) else { return Generation::default() };
+        let tags = match user {
+            Some(vm) => self.other_teams_tags(volume, vm),
+            None => self.state.tags_of(volume).union(&volume.annotations().tags).take(TAGS_MAX).cloned().collect(),
+        };
         let Some(volume) = self.state.volumes.get_mut(&id) else { return Generation::default() };
-        volume.annotations =
-            Annotations { tags: inherited.unwrap_or_default(), ..volume.annotations().clone() }.boxed();
+        volume.annotations = Annotations { tags, ..volume.annotations().clone() }.boxed();
         volume.user = user;
         volume.bump_generation()
+    }
+
+    /// The tags of the teams with which the VM's team shares a volume. The volume keeps them for when it is detached.
+    /// A volume that goes to another team altogether keeps none.
+    fn other_teams_tags(&self, volume: &Volume, vm: VmId) -> BTreeSet<String> {
+        let vm = self.state.vms.get(&vm).filter(|_| self.state.level >= EXACT_SCOPES_SINCE);
+        let Some(vm) = vm else { return BTreeSet::new() };
+        let teams = granting_tags(self.state).filter(|tag| volume.annotations().tags.contains(*tag)).cloned();
+        let (common, others): (BTreeSet<_>, _) = teams.partition(|tag| vm.spec.annotations().tags.contains(tag));
+        if common.is_empty() { BTreeSet::new() } else { others }
     }
 
     /// Raises the generations of the volumes of `vm` after its owner changed.

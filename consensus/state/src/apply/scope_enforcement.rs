@@ -10,6 +10,7 @@ use crate::{
     ClusterState, Refusal,
     access_scope::AccessScope,
     annotations::Annotations,
+    feature_level::EXACT_SCOPES_SINCE,
     vm::{Nic, Vm, VmSpec},
     volume::Volume,
 };
@@ -19,9 +20,10 @@ impl LogEntryApplier<'_> {
     pub(super) fn apply_within_scope(&mut self, apply: impl FnOnce(&mut Self) -> ApplyResult) -> ApplyResult {
         let Some(scope) = self.scope_to_enforce() else { return apply(self) };
         let before = self.state.clone();
+        let grants = self.grants(&before, &scope);
         let outcome = apply(self)?;
         tag_new_objects(&before, self.state, &scope);
-        let checked = check_changes(&before, self.state, &scope)
+        let checked = check_changes(&before, self.state, &scope, &grants)
             .and_then(|()| check_reserves(&before, self.state, &scope))
             .and_then(|()| enforce_quotas(&before, self.state));
         if checked.is_err() {
@@ -33,6 +35,20 @@ impl LogEntryApplier<'_> {
     /// True if the proposal's user may know of this VM.
     pub(super) fn user_sees(&self, vm: &Vm) -> bool {
         self.scope_to_enforce().is_none_or(|scope| scope.covers(&vm.spec.annotations().tags))
+    }
+
+    /// The scopes of which that of the proposal's user is the sum.
+    fn grants<'a>(&self, state: &'a ClusterState, scope: &'a AccessScope) -> Vec<&'a AccessScope> {
+        let user = self.proposal.user.as_ref().and_then(|name| state.access.users.get(name));
+        match user.filter(|user| !user.grants.is_empty()).zip(state.access.single_sign_on.as_ref()) {
+            Some((user, settings)) => user
+                .grants
+                .iter()
+                .filter_map(|position| settings.groups.get(*position))
+                .map(|group| &group.scope)
+                .collect(),
+            None => Vec::from([scope]),
+        }
     }
 
     /// The scope of the proposal's user. Operators without limits have one too, since they may not change who has access.
@@ -49,7 +65,7 @@ fn tag_new_objects(before: &ClusterState, after: &mut ClusterState, scope: &Acce
     let Some(default) = scope.tags.first() else { return };
     let tagged = |annotations: &Annotations, inherited: &BTreeSet<String>| {
         let mut tags = annotations.tags.clone();
-        tags.retain(|tag| scope.tags.contains(tag) || granting_tags(before).all(|granting| granting != tag));
+        tags.retain(|tag| scope.tags.contains(tag) || granting_tag_like(before, tag).is_none());
         tags.extend(inherited.iter().filter(|tag| scope.tags.contains(tag)).cloned());
         tags.extend((!scope.covers(&tags)).then(|| default.clone()));
         Annotations { tags, ..annotations.clone() }.boxed()
@@ -76,7 +92,7 @@ fn sources<'a>(state: &'a ClusterState, new: &'a Volume) -> impl Iterator<Item =
 }
 
 /// The tags to which some user or group is limited, or that have a quota.
-fn granting_tags(state: &ClusterState) -> impl Iterator<Item = &String> {
+pub(super) fn granting_tags(state: &ClusterState) -> impl Iterator<Item = &String> {
     let groups = state.access.single_sign_on.iter().flat_map(|it| &it.groups).map(|group| &group.scope);
     state
         .access
@@ -88,7 +104,19 @@ fn granting_tags(state: &ClusterState) -> impl Iterator<Item = &String> {
         .chain(state.access.quotas.keys())
 }
 
-fn check_changes(before: &ClusterState, after: &ClusterState, scope: &AccessScope) -> Result<(), Refusal> {
+/// The granting tag for which `tag` could be taken. Tools such as Ansible do not tell `human.res` from `human-res`.
+fn granting_tag_like<'a>(state: &'a ClusterState, tag: &str) -> Option<&'a String> {
+    let is_exact = state.level < EXACT_SCOPES_SINCE;
+    let blurred = |letter: char| if is_exact || letter.is_ascii_alphanumeric() { letter } else { '_' };
+    granting_tags(state).find(|granting| granting.chars().map(blurred).eq(tag.chars().map(blurred)))
+}
+
+fn check_changes(
+    before: &ClusterState,
+    after: &ClusterState,
+    scope: &AccessScope,
+    grants: &[&AccessScope],
+) -> Result<(), Refusal> {
     let outside = |kind: &str| {
         Refusal::Forbidden(format!("this would change a {kind} without the tag {}", scope.tags.join(" or ")))
     };
@@ -102,7 +130,7 @@ fn check_changes(before: &ClusterState, after: &ClusterState, scope: &AccessScop
         if !old.into_iter().chain(new).all(|vm| scope.covers(&vm.spec.annotations().tags)) {
             return Err(outside("VM"));
         }
-        new.map_or(Ok(()), |new| check_new_nics(old, new, scope))?;
+        new.map_or(Ok(()), |new| check_new_nics(old, new, grants, before.level))?;
     }
     for (_, [old, new]) in after.volumes.changed_since(&before.volumes) {
         if old.map(volume_settings) == new.map(volume_settings) {
@@ -139,7 +167,8 @@ fn volume_settings(volume: &Volume) -> impl PartialEq + '_ {
 
 fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotations) -> Result<(), Refusal> {
     let changed: BTreeSet<&String> = old.tags.symmetric_difference(&new.tags).collect();
-    granting_tags(state).find(|tag| changed.contains(tag)).map_or(Ok(()), |tag| {
+    let similar = || new.tags.difference(&old.tags).find_map(|tag| granting_tag_like(state, tag));
+    granting_tags(state).find(|tag| changed.contains(tag)).or_else(similar).map_or(Ok(()), |tag| {
         Err(Refusal::Forbidden(format!(
             "the tag {tag} gives users access or has a quota, so only an admin without limits adds or removes it"
         )))
@@ -147,7 +176,7 @@ fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotation
 }
 
 /// A VM keeps the connections that somebody else gave it.
-fn check_new_nics(old: Option<&Vm>, new: &Vm, scope: &AccessScope) -> Result<(), Refusal> {
+fn check_new_nics(old: Option<&Vm>, new: &Vm, grants: &[&AccessScope], level: u32) -> Result<(), Refusal> {
     fn nics(vm: &Vm) -> impl Iterator<Item = &Nic> {
         vm.next.as_deref().into_iter().chain([&vm.spec]).flat_map(VmSpec::connected_nics)
     }
@@ -155,8 +184,11 @@ fn check_new_nics(old: Option<&Vm>, new: &Vm, scope: &AccessScope) -> Result<(),
         (one.mac, &one.bridge, one.vlan, &one.trunk) == (other.mac, &other.bridge, other.vlan, &other.trunk)
     };
     let is_old = |nic: &Nic| old.into_iter().flat_map(nics).any(|old| is_same(old, nic));
-    let Some(nic) = nics(new).find(|nic| !scope.allows(nic) && !is_old(nic)) else { return Ok(()) };
-    let allowed: Vec<String> = scope.networks.iter().map(|network| format!("{network}")).collect();
+    let covering = || grants.iter().filter(|grant| grant.covers(&new.spec.annotations().tags));
+    let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows(nic, level));
+    let Some(nic) = nics(new).find(|nic| !is_allowed(nic) && !is_old(nic)) else { return Ok(()) };
+    let allowed: Vec<String> =
+        covering().flat_map(|grant| &grant.networks).map(|network| format!("{network}")).collect();
     let vlan = nic.vlan.map(|vlan| format!(",vlan={vlan}")).unwrap_or_default();
     Err(Refusal::Forbidden(format!(
         "you may connect NICs to {}, but not to {}{vlan} or to other VLANs",

@@ -2,13 +2,14 @@
 
 use alloc::{boxed::Box, collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier};
+use super::{ApplyResult, LogEntryApplier, reserves::unreserved};
 use crate::{
     UnixMs,
     access::{Session, User},
     command::{ApplyOutcome, ProviderIdentity, Refusal},
+    feature_level::{EXACT_SCOPES_SINCE, RESERVES_SINCE},
     limits::{GROUPS_MAX, NAME_MAX, SESSIONS_MAX, SESSIONS_PER_USER_MAX, USERS_MAX},
-    single_sign_on::{GroupRole, OidcProvider, SingleSignOn, USER_SUFFIX, check_text},
+    single_sign_on::{GroupRole, OidcProvider, Rights, SingleSignOn, USER_SUFFIX, check_text},
     text_sanitizing::clip,
 };
 
@@ -41,7 +42,8 @@ impl LogEntryApplier<'_> {
         check_text("user name", &identity.name).and(check_text("subject", &identity.subject))?;
         let (access, name) = (&self.state.access, format!("{}{USER_SUFFIX}", identity.name));
         let current = access.single_sign_on.as_ref().filter(|it| it.provider.issuer == identity.issuer);
-        let Some((role, scope)) = current.and_then(|it| it.rights_of(&identity.groups)) else {
+        let level = self.state.level;
+        let Some(Rights { role, scope, grants }) = current.and_then(|it| it.rights_of(&identity.groups, level)) else {
             let why = format!(
                 "{name} is in no group that has a role; an admin gives one with `pollux sso grant GROUP --role ROLE`"
             );
@@ -51,7 +53,12 @@ impl LogEntryApplier<'_> {
             user.subject.is_none()
                 || access.sessions.values().any(|it| it.key == user.key && it.expires > self.proposal.at)
         };
-        let (key, since) = match access.users.get(&name).filter(is_present) {
+        // A user who was renamed at the provider takes their sessions along.
+        let is_same_person =
+            |user: &User| level >= EXACT_SCOPES_SINCE && user.subject.as_ref() == Some(&identity.subject);
+        let earlier = access.users.values().filter(is_present).find(|user| is_same_person(user));
+        let users_max = if scope.is_unlimited() || level < RESERVES_SINCE { USERS_MAX } else { unreserved(USERS_MAX) };
+        let (key, since) = match access.users.get(&name).filter(is_present).or(earlier) {
             Some(user) if user.subject.as_ref() == Some(&identity.subject) => (user.key, user.since),
             Some(_) => {
                 let why = format!(
@@ -59,12 +66,14 @@ impl LogEntryApplier<'_> {
                 );
                 return Err(Refusal::Forbidden(why));
             }
-            None if access.users.values().filter(is_present).count() >= USERS_MAX => {
-                return Err(Refusal::full("users", USERS_MAX));
+            None if access.users.values().filter(is_present).count() >= users_max => {
+                return Err(Refusal::full("users", users_max));
             }
             None => self.check_key_unused(&identity.key).map(|()| (identity.key, self.proposal.at))?,
         };
-        self.state.access.users.insert(name, User { role, key, since, scope, subject: Some(identity.subject.clone()) });
+        let users = &mut self.state.access.users;
+        users.retain(|_, user| !is_same_person(user));
+        users.insert(name, User { role, key, since, scope, subject: Some(identity.subject.clone()), grants });
         self.begin_session(cookie, key, expires)
     }
 

@@ -130,7 +130,7 @@ impl LogEntryApplier<'_> {
         if !annotations.notes.is_empty() {
             return Err(Refusal::volume(volume, "only VMs and images have notes"));
         }
-        if volume.user.is_some() && !annotations.tags.is_empty() {
+        if volume.user.is_some() && !annotations.tags.is_subset(&volume.annotations().tags) {
             return Err(Refusal::volume(volume, "it has the tags of its VM; change those"));
         }
         self.volume_mut(id)?.annotations = annotations.boxed();

@@ -155,8 +155,13 @@ fn groups_never_add_up_to_more_than_each_grants() {
         group("dmz", AccessRole::Operator, scope(&[], &["br1"])),
     ];
     let settings = SingleSignOn { provider: provider(), groups };
-    let rights = |groups: &[&str]| settings.rights_of(&groups.iter().map(ToString::to_string).collect::<Vec<_>>());
-    assert_eq!(rights(&["guests"]), None);
-    assert_eq!(rights(&["staff", "hr", "shop"]), Some((AccessRole::Operator, scope(&["shop", "hr"], &[]))));
-    assert_eq!(rights(&["shop", "dmz"]), Some((AccessRole::Operator, scope(&[], &["br1"]))));
+    let rights_at = |level, groups: &[&str]| {
+        let rights = settings.rights_of(&groups.iter().map(ToString::to_string).collect::<Vec<_>>(), level)?;
+        Some((rights.role, rights.scope, rights.grants))
+    };
+    let operator = |scope, grants| Some((AccessRole::Operator, scope, grants));
+    assert_eq!(rights_at(8, &["guests"]), None);
+    assert_eq!(rights_at(8, &["staff", "hr", "shop"]), operator(scope(&["shop", "hr"], &[]), vec![1, 2]));
+    assert_eq!(rights_at(8, &["shop", "dmz"]), operator(scope(&[], &["br1"]), vec![1, 3]));
+    assert_eq!(rights_at(7, &["shop", "dmz"]), operator(scope(&[], &["br1"]), vec![]));
 }

@@ -604,7 +604,14 @@ fn largest_possible_state_fits_in_a_snapshot() {
         networks: vec![network; SCOPE_ITEMS_MAX],
     };
     let group = GroupRole { group: "g".repeat(OIDC_TEXT_MAX), role: AccessRole::Operator, scope: scope.clone() };
-    let user = User { role: group.role, key: [0xff; 32], since: u64::MAX, scope, subject: Some(group.group.clone()) };
+    let user = User {
+        role: group.role,
+        key: [0xff; 32],
+        since: u64::MAX,
+        scope,
+        subject: Some(group.group.clone()),
+        grants: (0..GROUPS_MAX).collect(),
+    };
     let session = crate::access::Session { key: [0xff; 32], expires: u64::MAX };
     state.access = AccessControl {
         users: (0..USERS_MAX).map(|number| (format!("{number:u<OIDC_TEXT_MAX$}"), user.clone())).collect(),

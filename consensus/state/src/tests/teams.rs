@@ -2,19 +2,23 @@
 
 use alloc::{format, string::ToString, vec, vec::Vec};
 
-use super::{access::scope, *};
+use super::{
+    access::{identity, provider, scope},
+    *,
+};
 use crate::{
     AccessCommand,
     access::AccessRole,
     annotations::AnnotationChange,
     limits::{OPERATIONS_MAX, TEAM_OPERATIONS_MAX},
+    single_sign_on::GroupRole,
 };
 
 /// A cluster with the volume `data`, and the operators `shop`, `hr` and `lab`, each limited to the tag of that name.
 fn with_teams() -> ClusterStateFixture {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     for (name, key) in ["shop", "hr", "lab"].into_iter().zip(1..) {
-        let scope = Some(scope(&[name], &["br0", "br0,vlan=20-29"]).into());
+        let scope = Some(scope(&[name], &["lan0,vlan=20-29"]).into());
         cluster.accept(
             N1,
             AccessCommand::AddUser { name: name.into(), role: AccessRole::Operator, key: [key; 32], scope },
@@ -60,4 +64,92 @@ fn teams_leave_operations_to_each_other_and_to_the_cluster() {
 
     let by_admin = begin_move(&mut cluster, "lab");
     cluster.accept(N1, by_admin);
+}
+
+/// Creates a stopped VM with these tags and one NIC on `lan0`.
+fn tagged_vm(name: &str, tags: &[&str], vlan: Option<u16>, trunk: &str) -> Command {
+    let mut spec = spec(name);
+    let tags = tags.iter().map(ToString::to_string).collect();
+    spec.annotations = crate::annotations::Annotations { tags, ..Default::default() }.boxed();
+    spec.nics[0].vlan = vlan;
+    spec.nics[0].trunk = trunk.parse().unwrap_or_default();
+    Command::CreateVm { spec, home: N1, desired: DesiredVmState::Stopped { force: false } }
+}
+
+#[test]
+fn a_trunk_needs_only_its_own_vlans() {
+    let mut cluster = with_teams();
+    assert_eq!(cluster.propose_as("shop", tagged_vm("router", &[], None, "20-22")), Ok(()));
+    assert!(cluster.propose_as("shop", tagged_vm("wide", &[], None, "20-30")).is_err());
+    assert!(cluster.propose_as("shop", tagged_vm("untagged", &[], None, "")).is_err());
+}
+
+#[test]
+fn a_shared_volume_stays_shared() {
+    let mut cluster = with_teams();
+    cluster.propose_as("shop", tagged_vm("web", &[], Some(20), "")).unwrap();
+    let mut tags_after_use = |tags: &[&str], user: Option<&str>| {
+        cluster.tag_volume(DATA, tags);
+        for command in [attach, detach] {
+            let command = command(cluster.data().generation.0);
+            match user {
+                Some(user) => cluster.propose_as(user, command).unwrap(),
+                None => drop(cluster.accept(N1, command)),
+            }
+        }
+        Vec::from_iter(cluster.data().annotations().tags.clone())
+    };
+    assert_eq!(tags_after_use(&["shop", "hr"], Some("shop")), ["hr", "shop"]);
+    assert_eq!(tags_after_use(&["hr"], None), ["shop"], "an admin has handed it over");
+}
+
+#[test]
+fn a_tag_cannot_pass_for_that_of_another_team() {
+    let mut cluster = with_teams();
+    let scope = Some(scope(&["human-res"], &[]).into());
+    cluster.accept(N1, AccessCommand::AddUser { name: "bob".into(), role: AccessRole::Viewer, key: [9; 32], scope });
+    cluster.propose_as("shop", tagged_vm("web", &["human.res", "eu.west"], Some(20), "")).unwrap();
+    assert_eq!(Vec::from_iter(&cluster.web().spec.annotations().tags), ["eu.west", "shop"]);
+
+    let annotations = Some(AnnotationChange { add_tags: ["human_res".into()].into(), ..Default::default() }.into());
+    assert!(cluster.propose_as("shop", change_web(VmSpecChange { annotations, ..Default::default() })).is_err());
+}
+
+/// The groups `shop`, which has one VLAN, and `hr`, which has all networks.
+fn with_groups() -> ClusterStateFixture {
+    let mut cluster = with_teams();
+    cluster.accept(N1, AccessCommand::SetProvider { provider: Some(provider().into()) });
+    for (group, networks) in [("shop", &["lan0,vlan=20"][..]), ("hr", &[])] {
+        let group = GroupRole { group: group.into(), role: AccessRole::Operator, scope: scope(&[group], networks) };
+        cluster.accept(N1, AccessCommand::SetGroupRole { group: group.into() });
+    }
+    cluster
+}
+
+/// Signs in a member of both groups, whose ID is `ann`, under this name.
+fn sign_in(name: &str, secret: u8) -> AccessCommand {
+    let groups = vec!["shop".into(), "hr".into()];
+    let identity = crate::ProviderIdentity { name: name.into(), groups, ..identity("ann", secret) };
+    AccessCommand::BeginProviderSession { cookie: [secret; 32], identity: identity.into(), expires: 2 * NOON }
+}
+
+#[test]
+fn the_networks_of_a_group_count_for_its_own_tags() {
+    let mut cluster = with_groups();
+    cluster.accept(N1, sign_in("ann", 10));
+    let mut may_create =
+        |name, tag, vlan| cluster.propose_as("ann@sso", tagged_vm(name, &[tag], Some(vlan), "")).is_ok();
+    assert!(may_create("web", "shop", 20) && may_create("payroll", "hr", 30));
+    assert!(!may_create("spy", "shop", 30));
+}
+
+#[test]
+fn a_renamed_user_is_removed_with_all_sessions() {
+    let mut cluster = with_groups();
+    cluster.accept(N1, sign_in("ann", 10));
+    cluster.accept(N1, sign_in("anna", 11));
+    assert_eq!(cluster.state.access.sessions.len(), 2);
+
+    cluster.accept(N1, AccessCommand::RemoveUser { name: "anna@sso".into() });
+    assert!(cluster.state.access.sessions.is_empty());
 }

@@ -9,7 +9,8 @@ pub const SSO_CALLBACK_PATH: &str = "/sso/callback";
 /// The path at which a browser begins to sign in.
 pub const SSO_START_PATH: &str = "/sso/start";
 
-/// Set the OpenID provider. Its users are signed out, and another issuer starts without groups.
+/// Set the OpenID provider. Its users are signed out, and another issuer starts without groups. For the same issuer,
+/// omitted settings stay as they are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetOidcProvider {
@@ -17,10 +18,10 @@ pub struct SetOidcProvider {
     pub issuer: String,
     /// The cluster's client ID.
     pub client_id: String,
-    /// Omit it for a public client.
+    /// A public client has none. An empty one removes it.
     #[serde(default)]
     pub client_secret: Option<SecretText>,
-    /// PEM certificates of the provider's CA, in place of those that the hosts trust.
+    /// PEM certificates of the provider's CA, in place of those that the hosts trust. An empty text removes them.
     #[serde(default)]
     pub ca_certificates: Option<String>,
     /// The OAuth scopes to request besides `openid`. By default those of `profile`, `email` and `groups` that the

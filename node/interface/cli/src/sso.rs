@@ -25,7 +25,7 @@ At the provider, register https://HOST:7443/sso/callback for each address under 
 /// Commands for single sign-on.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SsoSubcommand {
-    /// Set the OpenID provider. Its users have to sign in again.
+    /// Set the OpenID provider, or change the given settings. Its users have to sign in again.
     #[command(after_help = EXAMPLES)]
     Set(ProviderArgs),
     /// Give a role to the members of a group, or change it.
@@ -60,9 +60,15 @@ pub(crate) struct ProviderArgs {
     /// File with the client secret. A public client has none.
     #[arg(long, value_name = "FILE")]
     client_secret_file: Option<PathBuf>,
+    /// Remove the client secret.
+    #[arg(long, conflicts_with = "client_secret_file")]
+    no_client_secret: bool,
     /// PEM file with the provider's CA, if the hosts do not trust it.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// Trust the hosts' CAs again.
+    #[arg(long, conflicts_with = "ca_file")]
+    no_ca_file: bool,
     /// OAuth scopes besides openid [default: those of profile, email and groups that the provider offers].
     #[arg(long, value_name = "SCOPE,...", value_delimiter = ',')]
     scopes: Option<Vec<String>>,
@@ -94,10 +100,12 @@ pub(crate) async fn run(context: &CliContext, verb: SsoSubcommand) -> Result<(),
 
 impl ProviderArgs {
     fn into_request(self) -> Result<SetOidcProvider, CliError> {
-        let Self { issuer, client_id, client_secret_file, ca_file, scopes, username_claim, groups_claim } = self;
+        let Self { issuer, client_id, client_secret_file, ca_file, scopes, username_claim, groups_claim, .. } = self;
         let client_secret =
             client_secret_file.map(|path| read_password(&path, "the client secret")).transpose()?.map(SecretText);
         let ca_certificates = ca_file.map(|path| read_small_file(&path, "the CA certificate")).transpose()?;
+        let client_secret = client_secret.or(self.no_client_secret.then(|| SecretText(String::new())));
+        let ca_certificates = ca_certificates.or(self.no_ca_file.then(String::new));
         Ok(SetOidcProvider { issuer, client_id, client_secret, ca_certificates, scopes, username_claim, groups_claim })
     }
 }

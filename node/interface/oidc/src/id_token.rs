@@ -1,6 +1,6 @@
 //! Validates an ID token (OpenID Connect Core 1.0, section 3.1.3.7), and reads its claims.
 
-use jsonwebtoken::{Algorithm, DecodingKey, Validation, jwk::Jwk};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
 use serde_json::{Map, Value};
 
 use crate::OidcError;
@@ -33,7 +33,19 @@ pub(crate) fn validate(token: &str, keys: Vec<Value>, expected: Expected<'_>) ->
     let keys = keys.filter(|key| header.kid.is_none() || key.common.key_id == header.kid);
     let mut result = Err(invalid(&"the provider does not publish its key"));
     for key in keys.filter_map(|key| DecodingKey::from_jwk(&key).ok()) {
-        result = result.or_else(|_| jsonwebtoken::decode(token, &key, &validation).map_err(|error| invalid(&error)));
+        result = match jsonwebtoken::decode(token, &key, &validation) {
+            // The signature is checked first, so this is the right key.
+            Err(error) if *error.kind() == ErrorKind::ImmatureSignature => {
+                return Err(OidcError::ClockSkew("is not valid yet"));
+            }
+            Err(error) if *error.kind() == ErrorKind::ExpiredSignature => {
+                return Err(OidcError::ClockSkew("has expired"));
+            }
+            decoded => decoded.map_err(|error| invalid(&error)),
+        };
+        if result.is_ok() {
+            break;
+        }
     }
     let claims = Claims(result?.claims);
     if claims.text("nonce") != Some(expected.nonce) {
@@ -59,6 +71,13 @@ impl Claims {
     #[must_use]
     pub fn text(&self, claim: &str) -> Option<&str> {
         self.get(claim)?.as_str()
+    }
+
+    /// The user's mail address, if the provider says that nobody has verified it. Some send that flag as a string.
+    #[must_use]
+    pub fn unverified_email(&self) -> Option<&str> {
+        let verified = self.get("email_verified")?;
+        self.text("email").filter(|_| *verified == false || *verified == "false")
     }
 
     /// A claim that is a list of strings. Some providers send a single one without the list.
@@ -112,6 +131,8 @@ mod tests {
         ] {
             assert!(check(&token(Algorithm::ES256, &key, &change)).is_err(), "{change}");
         }
+        let early = token(Algorithm::ES256, &key, &json!({ "nbf": jsonwebtoken::get_current_timestamp() + 120 }));
+        assert!(matches!(check(&early), Err(OidcError::ClockSkew(_))));
         assert!(check(&token(Algorithm::ES256, &new_key(), &json!({}))).is_err(), "another key");
         let shared = EncodingKey::from_secret(published.to_string().as_bytes()).unwrap();
         assert!(check(&token(Algorithm::HS256, &shared, &json!({}))).is_err(), "the public key as a secret");

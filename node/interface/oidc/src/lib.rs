@@ -44,6 +44,11 @@ pub enum OidcError {
     /// The response does not belong to the browser's attempt.
     #[error("the provider's response belongs to another attempt to sign in")]
     OtherAttempt,
+    /// The ID token is not valid at this host's time.
+    #[error(
+        "the provider's ID token {0} by this host's clock, so one of the two clocks is wrong by more than a minute"
+    )]
+    ClockSkew(&'static str),
     /// The ID token is invalid.
     #[error("the provider's ID token is not valid: {0:.200}")]
     InvalidToken(String),

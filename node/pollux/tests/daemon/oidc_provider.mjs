@@ -8,12 +8,13 @@ const [directory, issuer, callback] = process.argv.slice(2);
 const { default: Provider } = await import(`${directory}/lib/index.js`);
 const provider = new Provider(issuer, {
   clients: [{ client_id: "pollux", client_secret: "p@ss word:1", redirect_uris: [callback] }],
-  claims: { profile: ["preferred_username"], groups: ["groups"] },
+  claims: { profile: ["preferred_username"], groups: ["groups"], email: ["email", "email_verified"] },
   features: { devInteractions: { enabled: false } },
   pkce: { required: () => true },
   findAccount: (_, id) => {
     const [name, ...groups] = id.split(" ");
-    return { accountId: id, claims: () => ({ sub: id, preferred_username: name, groups }) };
+    const claims = { sub: id, preferred_username: name, groups, email: name, email_verified: false };
+    return { accountId: id, claims: () => claims };
   },
 });
 

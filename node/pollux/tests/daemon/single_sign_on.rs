@@ -33,7 +33,9 @@ fn groups_of_the_provider_get_their_roles() {
     set("").failed(2, &["user with a key"]);
     let root = cluster.add_user("root", "admin");
     set("").failed(4, &["cannot reach the provider", "certificate"]);
-    set(&format!("--ca-file {dir}/provider.pem")).success();
+    set(&format!("--ca-file {dir}/provider.pem --scopes profile,groups")).success();
+    let again = cluster.json(&format!("sso set https://{address} --client-id pollux"));
+    assert_eq!(again["provider"]["scopes"], serde_json::json!(["profile", "groups"]));
     cluster.run("sso grant shop-team --role operator --tag shop").success();
     cluster.run("sso grant staff --role viewer").success();
     assert!(!cluster.json("sso show").to_string().contains("p@ss"));
@@ -53,7 +55,7 @@ fn groups_of_the_provider_get_their_roles() {
     assert!(vms("ann").contains("web") && !vms("ann").contains("payroll"), "{signed_in}");
     assert_eq!(cluster.names("user list"), ["ann@example.org@sso", "root"]);
     assert!(
-        sign_in("bob", "bob guests").contains("no group that has a role") && vms("bob").contains("unauthenticated")
+        sign_in("bob", "bob guests").contains("the provider has sent guests") && vms("bob").contains("unauthenticated")
     );
     assert!(sign_in("other", "ann@example.org staff").contains("another account"));
     cluster.run("user key ann@example.org@sso").failed(2, &["no key"]);
@@ -62,6 +64,12 @@ fn groups_of_the_provider_get_their_roles() {
     curl("eve", &format!("https://{node}/sso/start"));
     assert!(curl("eve", &format!("'{}'", signed_in.lines().last().unwrap())).contains("another attempt"));
     assert!(vms("eve").contains("unauthenticated"));
+
+    set("--groups-claim email --scopes profile,email").success();
+    cluster.run("sso grant boss@example.org --role admin").success();
+    assert!(sign_in("boss", "boss@example.org").contains("has not verified the address"));
+    set("--groups-claim groups --scopes profile,groups").success();
+    sign_in("ann", "ann@example.org staff shop-team");
 
     drop(provider.stdin.take());
     provider.wait().unwrap();

@@ -6,11 +6,12 @@ use pollux_api::{
 };
 use pollux_auth::ApiKeySecret;
 use pollux_http::{SingleSignOn, blocking};
-use pollux_oidc::{Attempt, OidcError, Provider, ProviderSettings};
+use pollux_oidc::{Attempt, Claims, OidcError, Provider, ProviderSettings};
 use pollux_state::{
     AccessCommand, ProviderIdentity,
     notifications::Secret,
-    single_sign_on::{self, GroupRole, OidcProvider},
+    single_sign_on::{self, GroupRole, OidcProvider, USER_SUFFIX},
+    text_sanitizing::sanitize,
 };
 use tokio::sync::Semaphore;
 
@@ -30,14 +31,26 @@ impl SingleSignOn for DaemonApiService {
     async fn set_provider(&self, request: SetOidcProvider) -> Result<SingleSignOnView, ApiError> {
         let SetOidcProvider { issuer, client_id, client_secret, ca_certificates, scopes, username_claim, groups_claim } =
             request;
+        let issuer = issuer.trim().to_owned();
+        let settings = self.state().await.access.single_sign_on.clone();
+        let is_same = |old: &OidcProvider| old.issuer.trim_end_matches('/') == issuer.trim_end_matches('/');
+        let old = settings.map(|settings| settings.provider).filter(is_same);
+        let kept = |setting: fn(&OidcProvider) -> &String| old.as_ref().map(setting).cloned();
+        let scopes = scopes.map(|all| all.join(" ")).or_else(|| kept(|old| &old.scopes));
+        let client_secret = match client_secret {
+            Some(secret) => Some(Secret(secret.0)).filter(|secret| !secret.0.is_empty()),
+            None => old.as_ref().filter(|old| old.client_id == client_id).and_then(|old| old.client_secret.clone()),
+        };
         let provider = OidcProvider {
-            issuer: issuer.trim().to_owned(),
+            issuer,
             client_id,
-            client_secret: client_secret.map(|secret| Secret(secret.0)),
-            ca_certificates: ca_certificates.unwrap_or_default(),
-            scopes: scopes.as_ref().map(|all| all.join(" ")).unwrap_or_default(),
-            username_claim: username_claim.unwrap_or_else(|| "preferred_username".into()),
-            groups_claim: groups_claim.unwrap_or_else(|| "groups".into()),
+            client_secret,
+            ca_certificates: ca_certificates.or_else(|| kept(|old| &old.ca_certificates)).unwrap_or_default(),
+            scopes: scopes.clone().unwrap_or_default(),
+            username_claim: username_claim
+                .or_else(|| kept(|old| &old.username_claim))
+                .unwrap_or_else(|| "preferred_username".into()),
+            groups_claim: groups_claim.or_else(|| kept(|old| &old.groups_claim)).unwrap_or_else(|| "groups".into()),
         };
         let command = |provider| AccessCommand::SetProvider { provider: Some(Box::new(provider)) };
         dry_run_commands(&self.0, &*self.state().await, [&command(provider.clone()).into()])?;
@@ -109,15 +122,49 @@ impl DaemonApiService {
                 .map(str::to_owned)
                 .ok_or(missing.todo("an admin chooses another with `pollux sso set --username-claim`"))
         };
-        let (own, key) = (claims.list(&provider.groups_claim), ApiKeySecret::random());
+        let name = text(&provider.username_claim)?;
+        let groups = granted_groups(&claims, &provider.groups_claim, &groups).map_err(|reason| {
+            let message = format!("{name}{USER_SUFFIX} is in no group that has a role: {reason}");
+            ApiError::new(ErrorCode::PermissionDenied, sanitize(&message))
+                .todo("an admin gives one with `pollux sso grant GROUP --role ROLE`, or checks `pollux sso show`")
+        })?;
+        let key = ApiKeySecret::random();
         Ok(ProviderIdentity {
             subject: text("sub")?,
-            name: text(&provider.username_claim)?,
-            groups: groups.into_iter().map(|it| it.group).filter(|group| own.contains(&group.as_str())).collect(),
+            name,
+            groups,
             key: key.ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?.hash(),
             issuer: provider.issuer,
         })
     }
+}
+
+/// The reason why a user has no role.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum NoGroup {
+    #[error("the provider has sent nothing in the claim {0}")]
+    NoneSent(String),
+    #[error("the provider has not verified the address {0}")]
+    UnverifiedEmail(String),
+    #[error("the provider has sent {}", .0.join(", "))]
+    OthersSent(Vec<String>),
+}
+
+/// Those of the user's groups that have a role. Anybody can claim an address that is not verified, so that is no group.
+fn granted_groups(claims: &Claims, claim: &str, grants: &[GroupRole]) -> Result<Vec<String>, NoGroup> {
+    let sent = claims.list(claim);
+    let is_unverified =
+        |group: &String| claims.unverified_email().is_some_and(|email| email.eq_ignore_ascii_case(group));
+    let granted = grants.iter().map(|grant| grant.group.clone()).filter(|group| sent.contains(&group.as_str()));
+    let (mut unverified, granted): (Vec<_>, Vec<_>) = granted.partition(is_unverified);
+    if !granted.is_empty() {
+        return Ok(granted);
+    }
+    Err(match unverified.pop() {
+        Some(email) => NoGroup::UnverifiedEmail(email),
+        None if sent.is_empty() => NoGroup::NoneSent(claim.to_owned()),
+        None => NoGroup::OthersSent(sent.into_iter().map(str::to_owned).collect()),
+    })
 }
 
 async fn call_provider<T: Send + 'static>(
@@ -139,11 +186,14 @@ async fn call_provider<T: Send + 'static>(
             OidcError::Unreachable { .. } | OidcError::BadResponse { .. } => {
                 (ErrorCode::FailedPrecondition, "check the issuer and its CA; keys work without the provider")
             }
+            OidcError::ClockSkew(_) => {
+                (ErrorCode::Unauthenticated, "synchronize the clocks of the hosts and the provider")
+            }
             OidcError::Refused(_) | OidcError::OtherAttempt | OidcError::InvalidToken(_) => {
                 (ErrorCode::Unauthenticated, "try again")
             }
         };
-        ApiError::new(code, pollux_state::text_sanitizing::sanitize(&error.to_string())).todo(todo)
+        ApiError::new(code, sanitize(&error.to_string())).todo(todo)
     })
 }
 
