@@ -38,7 +38,7 @@ pub struct BackupJobId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BackupTaskId(pub u64);
 
-/// The random name of a repository's key and credentials, which only the hosts' state directories hold.
+/// The random name of secrets, such as a repository's key, which only the hosts' state directories hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretsId(pub u64);
 

@@ -12,11 +12,13 @@
 use alloc::format;
 
 use crate::{
-    ApplySafetyChecks, BackupCommand, ClusterState, Command, ImageCommand, Refusal, VolumeCommand,
+    AccessCommand, ApplySafetyChecks, BackupCommand, ClusterState, Command, ImageCommand, NotifyCommand, Refusal,
+    VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
     node::DrainSpec,
+    notifications::NotifyTarget,
     vm::Nic,
     volume::VolumeHoldPurpose,
 };
@@ -135,6 +137,8 @@ pub const QUOTAS_SINCE: u32 = 8;
 /// The level from which each group's networks count for its own tags, a trunk needs no untagged network, a shared volume
 /// keeps its tags, similar tags count as one, and a user of the provider is known by their ID there.
 pub const EXACT_SCOPES_SINCE: u32 = 8;
+/// The level from which webhooks have formats, and hosts keep the secrets of channels and of single sign-on outside the log.
+pub const HOST_SECRETS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -143,6 +147,11 @@ impl Command {
         match self {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
+            Self::Access(AccessCommand::SetProvider { provider: Some(provider) })
+                if provider.stored_secret.is_some() =>
+            {
+                HOST_SECRETS_SINCE
+            }
             Self::Access(command) => command.level(),
             Self::CreateVm { spec, .. } if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
             Self::Backup(BackupCommand::RestoreVm { spec, .. }) if spec.disk_layout.is_some() => DISK_LAYOUTS_SINCE,
@@ -162,6 +171,14 @@ impl Command {
             Self::RecycleBin(_)
             | Self::Volume(VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. }) => BACKUPS_SINCE,
             Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
+            Self::Notify(NotifyCommand::AddChannel { secret: Some(_), .. } | NotifyCommand::MoveSecret { .. }) => {
+                HOST_SECRETS_SINCE
+            }
+            Self::Notify(NotifyCommand::AddChannel { target: NotifyTarget::Webhook { format, .. }, .. })
+                if !format.is_json() =>
+            {
+                HOST_SECRETS_SINCE
+            }
             Self::Notify(_)
             | Self::ChangeSettings { .. }
             | Self::SetRack { .. }

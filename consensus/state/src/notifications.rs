@@ -8,6 +8,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::SecretsId;
+
 /// The notification state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notifications {
@@ -22,6 +24,9 @@ pub struct Notifications {
 pub struct NotifyChannel {
     /// Where they go.
     pub target: NotifyTarget,
+    /// The password or the whole URL, which `target` then lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<SecretsId>,
     /// The number of the last event that it needs no message about.
     pub delivered: u64,
     /// The error of the last delivery, if it failed.
@@ -46,7 +51,41 @@ pub enum NotifyTarget {
     Webhook {
         /// The URL. Chat services put their token into it.
         url: Secret,
+        /// The form of its messages.
+        #[serde(default, skip_serializing_if = "WebhookFormat::is_json")]
+        format: WebhookFormat,
     },
+}
+
+/// The form in which a webhook gets its messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WebhookFormat {
+    /// Pollux's own, which Slack and Mattermost also display.
+    #[default]
+    Json,
+    /// An Adaptive Card for Microsoft Teams.
+    Teams,
+    /// A Discord message.
+    Discord,
+}
+
+impl WebhookFormat {
+    /// True for the default.
+    #[must_use]
+    pub const fn is_json(&self) -> bool {
+        matches!(self, Self::Json)
+    }
+}
+
+impl NotifyTarget {
+    /// Its password or its URL, if it has one.
+    pub fn secret_mut(&mut self) -> Option<&mut Secret> {
+        match self {
+            Self::Mail { login, .. } => login.as_mut().map(|(_, password)| password),
+            Self::Webhook { url, .. } => Some(url),
+        }
+    }
 }
 
 /// Text that `Debug` does not print.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     access_role::AccessRole,
     access_scope::AccessScope,
+    backup::SecretsId,
     feature_level::EXACT_SCOPES_SINCE,
     invalid_setting::InvalidSetting,
     limits::{OIDC_CERTIFICATES_MAX, OIDC_TEXT_MAX, SCOPE_ITEMS_MAX},
@@ -32,8 +33,11 @@ pub struct OidcProvider {
     pub issuer: String,
     /// The cluster's client ID.
     pub client_id: String,
-    /// `None`: a public client.
+    /// The client secret, if it was set before hosts kept it outside the log.
     pub client_secret: Option<Secret>,
+    /// The client secret otherwise. A public client has neither.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_secret: Option<SecretsId>,
     /// PEM certificates that replace the hosts' trusted CAs for this provider. Empty: none.
     pub ca_certificates: String,
     /// The OAuth scopes to request besides `openid`, separated by spaces.

@@ -8,6 +8,7 @@ use alloc::{
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
+    backup::SecretsId,
     command::{ApplyOutcome, NotifyCommand, Refusal},
     event::Notice,
     limits::{CHANNELS_MAX, FAILURE_REASON_MAX, NAME_MAX, NOTIFY_ADDRESS_MAX, OPEN_PROBLEMS_MAX, RECIPIENTS_MAX},
@@ -19,7 +20,16 @@ use crate::{
 impl LogEntryApplier<'_> {
     pub(super) fn apply_notify_command(&mut self, command: &NotifyCommand) -> ApplyResult {
         match command {
-            NotifyCommand::AddChannel { name, target } => self.add_channel(name, target)?,
+            NotifyCommand::AddChannel { name, target, secret } => self.add_channel(name, target, *secret)?,
+            NotifyCommand::MoveSecret { name, target, secret } => {
+                check_target(target)?;
+                let channel = self.state.notifications.channels.get_mut(name).ok_or_else(|| no_such_channel(name))?;
+                // Another host was faster, or the channel was replaced.
+                if channel.secret.is_none() && channel.target.secret_mut().is_some() {
+                    channel.target = target.clone();
+                    channel.secret = Some(*secret);
+                }
+            }
             NotifyCommand::RemoveChannel { name } => {
                 self.state.notifications.channels.remove(name).ok_or_else(|| no_such_channel(name))?;
                 if self.state.notifications.is_unused() {
@@ -38,7 +48,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    fn add_channel(&mut self, name: &str, target: &NotifyTarget) -> Result<(), Refusal> {
+    fn add_channel(&mut self, name: &str, target: &NotifyTarget, secret: Option<SecretsId>) -> Result<(), Refusal> {
         check_name("channel", name)?;
         check_target(target)?;
         let channels = &self.state.notifications.channels;
@@ -49,7 +59,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::full("notification channels", CHANNELS_MAX));
         }
         self.event(EventSubject::default(), format!("notification channel {name} was added"));
-        let channel = NotifyChannel { target: target.clone(), delivered: self.state.last_event, failure: None };
+        let channel = NotifyChannel { target: target.clone(), secret, delivered: self.state.last_event, failure: None };
         self.state.notifications.channels.insert(name.into(), channel);
         Ok(())
     }
@@ -90,7 +100,7 @@ fn no_such_channel(name: &str) -> Refusal {
 /// Checks only the limits. The daemon, which has the parsers, checks the syntax.
 fn check_target(target: &NotifyTarget) -> Result<(), Refusal> {
     let longest = match target {
-        NotifyTarget::Webhook { url } => url.0.len(),
+        NotifyTarget::Webhook { url, .. } => url.0.len(),
         NotifyTarget::Mail { to, .. } if !(1..=RECIPIENTS_MAX).contains(&to.len()) => {
             return Err(Refusal::invalid("mail", format!("{} recipients; give 1 to {RECIPIENTS_MAX}", to.len())));
         }

@@ -8,7 +8,7 @@ use alloc::{
 use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
-use crate::notifications::NotifyTarget;
+use crate::{backup::SecretsId, notifications::NotifyTarget};
 
 /// A change of the notification state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
@@ -19,6 +19,18 @@ pub enum NotifyCommand {
         name: String,
         /// Its address.
         target: NotifyTarget,
+        /// As [`NotifyChannel::secret`](crate::notifications::NotifyChannel::secret).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        secret: Option<SecretsId>,
+    },
+    /// Take the secret of a channel from before there were such files out of the state.
+    MoveSecret {
+        /// Its name.
+        name: String,
+        /// Its address without the secret.
+        target: NotifyTarget,
+        /// The file in which the proposer has stored it.
+        secret: SecretsId,
     },
     /// Remove a channel.
     RemoveChannel {

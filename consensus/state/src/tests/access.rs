@@ -93,6 +93,7 @@ pub(super) fn provider() -> OidcProvider {
         issuer: "https://id.example".into(),
         client_id: "pollux".into(),
         client_secret: Some(crate::notifications::Secret("secret".into())),
+        stored_secret: None,
         ca_certificates: String::new(),
         scopes: "profile".into(),
         username_claim: "email".into(),

@@ -575,8 +575,9 @@ pub(super) fn rebuild(from: Option<ReplicaId>, version: u64) -> Command {
 }
 
 pub(super) fn add_webhook(name: &str) -> Command {
-    let target = NotifyTarget::Webhook { url: Secret("https://chat.example.org/hooks/1".into()) };
-    NotifyCommand::AddChannel { name: name.into(), target }.into()
+    let target =
+        NotifyTarget::Webhook { url: Secret("https://chat.example.org/hooks/1".into()), format: Default::default() };
+    NotifyCommand::AddChannel { name: name.into(), target, secret: None }.into()
 }
 
 pub(super) fn copy_report() -> ReplicaCopyReport {

@@ -156,7 +156,8 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VolumeCommand::SetReplicaCount { volume, pools: [P3].into(), version: 3 }.into(),
         VolumeCommand::ReportMismatch { volume, generation: expect, version: 3, replicas: [R1, R2].into() }.into(),
         add_webhook("chat"),
-        NotifyCommand::AddChannel { name: "ops".into(), target: mail(|| "ops@example.org".into(), 1) }.into(),
+        NotifyCommand::AddChannel { name: "ops".into(), target: mail(|| "ops@example.org".into(), 1), secret: None }
+            .into(),
         NotifyCommand::RemoveChannel { name: "ops".into() }.into(),
         NotifyCommand::RecordProblems {
             raised: [("node_down/n2".into(), "node n2 is down".into())].into(),
@@ -248,6 +249,15 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         }
         .into(),
         AccessCommand::SetQuota { tag: "shop".into(), quota: Some(largest_quota().into()) }.into(),
+        NotifyCommand::MoveSecret {
+            name: "chat".into(),
+            target: NotifyTarget::Webhook {
+                url: Secret("https://example.org".into()),
+                format: crate::notifications::WebhookFormat::Teams,
+            },
+            secret: crate::backup::SecretsId(7),
+        }
+        .into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -640,7 +650,12 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let (user, op) = (Some("u".repeat(NAME_MAX)), Some(op_id(1)));
     let key = |at: usize| format!("{at:0FAILURE_REASON_MAX$}");
     let target = mail(|| "m".repeat(NOTIFY_ADDRESS_MAX), RECIPIENTS_MAX);
-    let channel = crate::notifications::NotifyChannel { target, delivered: u64::MAX, failure: Some(key(0)) };
+    let channel = crate::notifications::NotifyChannel {
+        target,
+        secret: Some(crate::backup::SecretsId(u64::MAX)),
+        delivered: u64::MAX,
+        failure: Some(key(0)),
+    };
     state.notifications.channels = (0..CHANNELS_MAX).map(|at| (format!("{at:0NAME_MAX$}"), channel.clone())).collect();
     state.notifications.open_problems = (0..OPEN_PROBLEMS_MAX).map(|at| (key(at), text())).collect();
     let notice = Some(crate::event::Notice::ProblemCleared(key(0)));

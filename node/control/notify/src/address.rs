@@ -2,7 +2,7 @@
 
 use lettre::message::Mailbox;
 use pollux_api::AddNotifyChannel;
-use pollux_state::notifications::{NotifyTarget, Secret};
+use pollux_state::notifications::{NotifyTarget, Secret, WebhookFormat};
 use url::{Host, Url};
 
 /// An invalid address.
@@ -72,11 +72,18 @@ impl MailServer {
 /// # Errors
 /// It is incomplete or invalid.
 pub fn parse(request: &AddNotifyChannel) -> Result<NotifyTarget, AddressError> {
-    let AddNotifyChannel { name: _, mail, smtp, from, smtp_user, smtp_password, webhook } = request;
+    let AddNotifyChannel { name: _, mail, smtp, from, smtp_user, smtp_password, webhook, format } = request;
     let server = match (smtp, webhook) {
-        (Some(server), None) => server,
+        (Some(server), None) if format.is_none() => server,
         (None, Some(url)) if mail.is_empty() && [from, smtp_user, smtp_password].iter().all(|it| it.is_none()) => {
-            return Ok(NotifyTarget::Webhook { url: Secret(webhook_url(url)?.into()) });
+            let url = webhook_url(url)?;
+            let format = match format {
+                Some(pollux_api::WebhookFormat::Json) => WebhookFormat::Json,
+                Some(pollux_api::WebhookFormat::Teams) => WebhookFormat::Teams,
+                Some(pollux_api::WebhookFormat::Discord) => WebhookFormat::Discord,
+                None => usual_format(&url),
+            };
+            return Ok(NotifyTarget::Webhook { url: Secret(url.into()), format });
         }
         _ => return Err(AddressError::Kind),
     };
@@ -94,12 +101,31 @@ pub fn parse(request: &AddNotifyChannel) -> Result<NotifyTarget, AddressError> {
     Ok(NotifyTarget::Mail { to, from, server: format!("{scheme}://{host}:{port}"), login })
 }
 
+/// The workflows of Teams share their hosts with others, which may expect our JSON, so those are not recognized.
+fn usual_format(url: &Url) -> WebhookFormat {
+    let is_below =
+        |domain: &str| url.domain().is_some_and(|host| host == domain || host.ends_with(&format!(".{domain}")));
+    if (is_below("discord.com") || is_below("discordapp.com")) && !url.path().ends_with("/slack") {
+        WebhookFormat::Discord
+    } else if is_below("webhook.office.com") {
+        WebhookFormat::Teams
+    } else {
+        WebhookFormat::Json
+    }
+}
+
+/// Takes the password or the URL out of an address. A webhook keeps its server.
+pub fn take_secret(target: &mut NotifyTarget) -> Option<Secret> {
+    let rest = if matches!(target, NotifyTarget::Webhook { .. }) { server(target) } else { String::new() };
+    target.secret_mut().map(|secret| std::mem::replace(secret, Secret(rest)))
+}
+
 /// The server of a channel, without the parts of its address that may be secret.
 #[must_use]
 pub fn server(target: &NotifyTarget) -> String {
     match target {
         NotifyTarget::Mail { server, .. } => server.clone(),
-        NotifyTarget::Webhook { url } => {
+        NotifyTarget::Webhook { url, .. } => {
             webhook_url(&url.0).map(|url| url.origin().ascii_serialization()).unwrap_or_default()
         }
     }

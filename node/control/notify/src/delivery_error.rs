@@ -1,6 +1,8 @@
 //! The failure of a delivery.
 
-use std::{io, time::Duration};
+use std::{fmt, io, time::Duration};
+
+use hyper::StatusCode;
 
 use crate::address::AddressError;
 
@@ -11,7 +13,9 @@ pub enum DeliveryError {
     #[error("the server did not respond within {} s", .0.as_secs())]
     Timeout(Duration),
     #[error("the server responded with status {0}")]
-    Status(hyper::StatusCode),
+    Status(StatusCode),
+    #[error("the server rejected {0}")]
+    Recipients(RejectedRecipients),
     #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
     #[error(transparent)]
@@ -24,4 +28,46 @@ pub enum DeliveryError {
     Http(#[from] hyper::Error),
     #[error("cannot compose the request: {0}")]
     Request(#[from] hyper::http::Error),
+}
+
+impl DeliveryError {
+    /// True if a shorter message might be accepted. Some servers close the connection rather than read a long request.
+    #[must_use]
+    pub fn may_be_too_long(&self) -> bool {
+        const MAIL_TOO_LARGE: u16 = 552;
+        match self {
+            Self::Status(status) => {
+                [StatusCode::PAYLOAD_TOO_LARGE, StatusCode::BAD_REQUEST, StatusCode::UNPROCESSABLE_ENTITY]
+                    .contains(status)
+            }
+            Self::Smtp(error) => error.status().is_some_and(|code| u16::from(code) == MAIL_TOO_LARGE),
+            Self::Http(_) => true,
+            Self::Timeout(_)
+            | Self::Recipients(_)
+            | Self::Connect(_)
+            | Self::Address(_)
+            | Self::Mail(_)
+            | Self::Request(_) => false,
+        }
+    }
+}
+
+/// The recipients that a mail server has not accepted, each with its reason.
+#[derive(Debug, Default)]
+pub struct RejectedRecipients(pub(crate) Vec<(lettre::Address, lettre::transport::smtp::Error)>);
+
+impl RejectedRecipients {
+    /// True if all were accepted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Display for RejectedRecipients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let addresses: Vec<_> = self.0.iter().map(|(address, _)| address.to_string()).collect();
+        f.write_str(&addresses.join(", "))?;
+        self.0.first().map_or(Ok(()), |(_, reason)| write!(f, ": {reason}"))
+    }
 }

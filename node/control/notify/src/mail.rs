@@ -1,14 +1,15 @@
 //! Delivers a message to a mail server.
 
-use std::io;
+use std::{io, time::Duration};
 
 use lettre::{
-    AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor,
+    Message,
     message::header::ContentType,
     transport::smtp::{
-        authentication::Credentials,
-        client::{Tls, TlsParameters},
-        extension::ClientId,
+        authentication::{Credentials, DEFAULT_MECHANISMS},
+        client::{AsyncSmtpConnection, TlsParameters},
+        commands::{Data, Mail, Rcpt},
+        extension::{ClientId, MailParameter},
     },
 };
 use pollux_api::NotificationMessage;
@@ -16,8 +17,11 @@ use pollux_state::notifications::Secret;
 
 use crate::{
     address::{MailSecurity, MailServer, bare_host, mailbox},
-    delivery_error::DeliveryError,
+    delivery_error::{DeliveryError, RejectedRecipients},
 };
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn send(
     server: &str,
@@ -25,7 +29,7 @@ pub(crate) async fn send(
     from: &str,
     to: &[String],
     message: &NotificationMessage,
-) -> Result<(), DeliveryError> {
+) -> Result<RejectedRecipients, DeliveryError> {
     let (MailServer { security, host, port, .. }, from) = (MailServer::parse(server, login.is_some())?, mailbox(from)?);
     // Many servers refuse a greeting without a domain.
     let hello = ClientId::Domain(format!("{}.{}", message.node, from.email.domain()));
@@ -37,18 +41,42 @@ pub(crate) async fn send(
     let mail = mail.body(message.text.clone())?;
 
     let host = bare_host(&host);
-    let tls = match security {
-        MailSecurity::None => Tls::None,
-        MailSecurity::StartTls => Tls::Required(tls_parameters(host.clone()).await?),
-        MailSecurity::Tls => Tls::Wrapper(tls_parameters(host.clone()).await?),
-    };
-    let mut transport =
-        AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(port).tls(tls).hello_name(hello);
-    if let Some((user, password)) = login {
-        transport = transport.credentials(Credentials::new(user.clone(), password.0.clone()));
+    let tls = if security == MailSecurity::Tls { Some(tls_parameters(host.clone()).await?) } else { None };
+    let mut connection =
+        AsyncSmtpConnection::connect_tokio1((host.as_str(), port), Some(CONNECT_TIMEOUT), &hello, tls, None).await?;
+    if security == MailSecurity::StartTls {
+        connection.starttls(tls_parameters(host).await?, &hello).await?;
     }
-    transport.build::<Tokio1Executor>().send(mail).await?;
-    Ok(())
+    if let Some((user, password)) = login {
+        connection.auth(DEFAULT_MECHANISMS, &Credentials::new(user.clone(), password.0.clone())).await?;
+    }
+    let result = transfer(&mut connection, &mail).await;
+    // The result stands however the server says goodbye.
+    let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.quit()).await;
+    result
+}
+
+/// Sends the mail to the recipients that the server accepts. The library's own transport does not name the others.
+async fn transfer(connection: &mut AsyncSmtpConnection, mail: &Message) -> Result<RejectedRecipients, DeliveryError> {
+    let envelope = mail.envelope();
+    let is_international = envelope.to().iter().chain(envelope.from()).any(|address| !address.to_string().is_ascii());
+    let options = Vec::from_iter(is_international.then_some(MailParameter::SmtpUtfEight));
+    connection.command(Mail::new(envelope.from().cloned(), options)).await?;
+
+    let mut rejected = RejectedRecipients::default();
+    for recipient in envelope.to() {
+        match connection.command(Rcpt::new(recipient.clone(), Vec::new())).await {
+            Ok(_) => {}
+            Err(error) if error.is_permanent() || error.is_transient() => rejected.0.push((recipient.clone(), error)),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if rejected.0.len() == envelope.to().len() {
+        return Err(DeliveryError::Recipients(rejected));
+    }
+    connection.command(Data).await?;
+    connection.message(&mail.formatted()).await?;
+    Ok(rejected)
 }
 
 /// Reads the host's trusted certificates, which must not block the runtime.

@@ -8,6 +8,8 @@ const GROUP_MS_MAX: u64 = 30_000;
 /// The shortest time between two attempts. It doubles with each failure.
 const INTERVAL_MS: u64 = 10_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
+/// The time between the parts of a message that was too long. Chat services allow about one message a second.
+const PART_INTERVAL_MS: u64 = 1_000;
 
 /// The schedule of one channel.
 #[derive(Debug, Default)]
@@ -16,25 +18,59 @@ pub struct Outbox {
     pending: Option<(usize, u64, u64)>,
     not_before: u64,
     failures: u32,
+    /// The most items that one message may have, since the server refused more. It holds until all are delivered.
+    items_max: Option<usize>,
+}
+
+/// The result of an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// The server has the message.
+    Delivered,
+    /// It was refused, perhaps for its length.
+    TooLong,
+    /// Any other failure.
+    Failed,
 }
 
 impl Outbox {
-    /// True if a message with so many items should be sent now.
-    pub fn is_due(&mut self, items: usize, now: u64) -> bool {
+    /// The number of the pending `items` that should be sent now.
+    pub fn due(&mut self, items: usize, now: u64) -> Option<usize> {
         self.pending = match self.pending {
             _ if items == 0 => None,
-            Some((known, first, last)) => Some((items, first, if items == known { last } else { now })),
+            Some((known, first, last)) => Some((items, first, if items <= known { last } else { now })),
             None => Some((items, now, now)),
         };
-        now >= self.not_before
-            && self.pending.is_some_and(|(_, first, last)| now - last >= QUIET_MS || now - first >= GROUP_MS_MAX)
+        let (_, first, last) = self.pending?;
+        let is_complete = now - last >= QUIET_MS || now - first >= GROUP_MS_MAX;
+        (now >= self.not_before && is_complete).then(|| items.min(self.items_max.unwrap_or(usize::MAX)))
     }
 
-    /// Records an attempt.
-    pub fn record(&mut self, delivered: bool, now: u64) {
-        self.not_before = now + (INTERVAL_MS << if delivered { 0 } else { self.failures.min(8) }).min(BACKOFF_MS_MAX);
-        self.failures = if delivered { 0 } else { self.failures.saturating_add(1) };
-        self.pending = self.pending.filter(|_| !delivered);
+    /// Records an attempt with `sent` items.
+    pub fn record(&mut self, attempt: Attempt, sent: usize, now: u64) {
+        let has_more = self.pending.is_some_and(|(items, ..)| items > sent);
+        let wait_ms = match attempt {
+            Attempt::Delivered if has_more => PART_INTERVAL_MS,
+            Attempt::Delivered => {
+                self.pending = None;
+                self.items_max = None;
+                INTERVAL_MS
+            }
+            Attempt::TooLong if sent > 1 => {
+                self.items_max = Some(sent / 2);
+                PART_INTERVAL_MS
+            }
+            Attempt::TooLong | Attempt::Failed => {
+                // The length was not the cause, so the backlog of an outage need not come one by one.
+                self.items_max.take_if(|_| attempt == Attempt::TooLong);
+                self.failures = self.failures.saturating_add(1);
+                (INTERVAL_MS << (self.failures - 1).min(8)).min(BACKOFF_MS_MAX)
+            }
+        };
+        if attempt == Attempt::Delivered {
+            self.failures = 0;
+        }
+        self.not_before = now + wait_ms;
     }
 }
 
@@ -47,9 +83,9 @@ mod tests {
         let (mut outbox, mut items) = (Outbox::default(), 0);
         let attempt = |second: &u64| {
             items += usize::from(*second < busy_s);
-            let is_due = outbox.is_due(items, second * 1_000);
+            let is_due = outbox.due(items, second * 1_000).is_some();
             if is_due {
-                outbox.record(delivered, second * 1_000);
+                outbox.record(if delivered { Attempt::Delivered } else { Attempt::Failed }, items, second * 1_000);
                 items = if delivered { 0 } else { items };
             }
             is_due
@@ -61,6 +97,21 @@ mod tests {
     fn bursts_are_grouped() {
         assert_eq!(attempts(3, true), [6]);
         assert_eq!(attempts(70, true), [30, 61, 73]);
+    }
+
+    #[test]
+    fn a_message_that_is_too_long_is_split() {
+        let mut outbox = Outbox::default();
+        let mut items = 20;
+        let mut sizes = Vec::new();
+        for now in (0..20).map(|second| second * 1_000) {
+            let Some(count) = outbox.due(items, now) else { continue };
+            let fits = count <= 6;
+            outbox.record(if fits { Attempt::Delivered } else { Attempt::TooLong }, count, now);
+            items -= if fits { count } else { 0 };
+            sizes.push(count);
+        }
+        assert_eq!(sizes, [20, 10, 5, 5, 5, 5]);
     }
 
     #[test]

@@ -1,13 +1,12 @@
 //! Posts a message as JSON. Redirects are not followed, and the body of the response is not read.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http_body_util::Full;
 use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
-use pollux_api::NotificationMessage;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -19,7 +18,9 @@ use crate::{
     delivery_error::DeliveryError,
 };
 
-pub(crate) async fn post(url: &str, message: &NotificationMessage) -> Result<(), DeliveryError> {
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) async fn post(url: &str, json: String) -> Result<(), DeliveryError> {
     let url = webhook_url(url)?;
     let (host, port) =
         url.host().as_ref().map(bare_host).zip(url.port_or_known_default()).ok_or(AddressError::Webhook)?;
@@ -32,9 +33,10 @@ pub(crate) async fn post(url: &str, message: &NotificationMessage) -> Result<(),
         let login: Vec<u8> = percent_decode_str(&login).collect();
         request = request.header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(login)));
     }
-    let request = request.body(Full::new(Bytes::from(serde_json::json!(message).to_string())))?;
+    let request = request.body(Full::new(Bytes::from(json)))?;
 
-    let stream = TcpStream::connect((host.as_str(), port)).await?;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port)));
+    let stream = connecting.await.map_err(|_| DeliveryError::Timeout(CONNECT_TIMEOUT))??;
     let stream = if url.scheme() == "https" {
         let name = ServerName::try_from(host).map_err(|_| AddressError::Webhook)?;
         let config = tokio::task::spawn_blocking(tls_config).await.map_err(io::Error::other)??;

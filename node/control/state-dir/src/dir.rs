@@ -259,7 +259,13 @@ impl StateDir {
         self.join("repositories")
     }
 
-    /// Copies of those repositories' indexes and catalogs.
+    /// The passwords and URLs of notification channels, and the client secret of single sign-on.
+    #[must_use]
+    pub fn secrets(&self) -> PathBuf {
+        self.join("secrets")
+    }
+
+    /// Copies of the repositories' indexes and catalogs.
     #[must_use]
     pub fn backup_cache(&self) -> PathBuf {
         self.join("backup-cache")

@@ -107,7 +107,9 @@ pub use node::{
     RemovedView,
 };
 pub use node_links::{AddNodeLink, LinkTraffic, NodeLinkView};
-pub use notifications::{AddNotifyChannel, NotificationItem, NotificationKind, NotificationMessage, NotifyChannelView};
+pub use notifications::{
+    AddNotifyChannel, NotificationItem, NotificationKind, NotificationMessage, NotifyChannelView, WebhookFormat,
+};
 pub use operation::{
     DowntimeBreakdownView, MigrationStatsView, OperationKind, OperationResult, OperationView, ProgressView,
     StorageMigrationStatsView,

@@ -26,6 +26,21 @@ pub struct AddNotifyChannel {
     /// The URL to which messages are posted as JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<String>,
+    /// The form of those messages; by default `json`, unless the URL is clearly Discord's or that of Teams.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<WebhookFormat>,
+}
+
+/// The form in which a webhook gets its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum WebhookFormat {
+    /// A [`NotificationMessage`], which Slack and Mattermost also display.
+    Json,
+    /// An Adaptive Card for Microsoft Teams.
+    Teams,
+    /// A Discord message.
+    Discord,
 }
 
 impl std::fmt::Debug for AddNotifyChannel {
@@ -43,6 +58,9 @@ pub struct NotifyChannelView {
     pub mail: Vec<String>,
     /// The mail server or the webhook's server, as a URL without a path.
     pub server: String,
+    /// The form of a webhook's messages.
+    #[serde(default)]
+    pub format: Option<WebhookFormat>,
     /// Number of events that it has not been told about yet.
     pub pending: u64,
     /// The error of the last delivery, if that failed.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
-use pollux_api::{AddNotifyChannel, NotifyChannelView};
+use pollux_api::{AddNotifyChannel, NotifyChannelView, WebhookFormat};
 
 use super::{
     CliContext,
@@ -67,18 +67,59 @@ pub(crate) struct NotifyAddArgs {
     /// A URL to which each message is posted as JSON. Its field `text` suits Slack and Mattermost.
     #[arg(long, value_name = "URL", group = "kind")]
     webhook: Option<String>,
+    /// The form of those messages [default: json, unless the URL is clearly Discord's or that of Teams].
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT", requires = "webhook", conflicts_with = "mail")]
+    format: Option<WebhookFormatArg>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum WebhookFormatArg {
+    /// For programs, Slack and Mattermost.
+    Json,
+    /// For a workflow of Microsoft Teams.
+    Teams,
+    /// For Discord.
+    Discord,
+}
+
+impl From<WebhookFormatArg> for WebhookFormat {
+    fn from(format: WebhookFormatArg) -> Self {
+        match format {
+            WebhookFormatArg::Json => Self::Json,
+            WebhookFormatArg::Teams => Self::Teams,
+            WebhookFormatArg::Discord => Self::Discord,
+        }
+    }
 }
 
 pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<(), CliError> {
     let (client, format) = (&context.client, context.format);
     match verb {
-        NotifySubcommand::Add(NotifyAddArgs { name, mail, smtp, from, smtp_user, smtp_password_file, webhook }) => {
+        NotifySubcommand::Add(NotifyAddArgs {
+            name,
+            mail,
+            smtp,
+            from,
+            smtp_user,
+            smtp_password_file,
+            webhook,
+            format: payload,
+        }) => {
             let smtp_password = smtp_password_file
                 .as_deref()
                 .map(|path| text_file_encoding::read_password(path, "the password"))
                 .transpose()?;
             let channel = client
-                .add_channel(&AddNotifyChannel { name, mail, smtp, from, smtp_user, smtp_password, webhook })
+                .add_channel(&AddNotifyChannel {
+                    name,
+                    mail,
+                    smtp,
+                    from,
+                    smtp_user,
+                    smtp_password,
+                    webhook,
+                    format: payload.map(Into::into),
+                })
                 .await?;
             show(format, &channel, |it| {
                 format!("channel {0} is added, through {1}; try it: `pollux notify test {0}`\n", it.name, it.server)
@@ -96,7 +137,12 @@ pub(crate) async fn run(context: &CliContext, verb: NotifySubcommand) -> Result<
 
 fn channel_table(channels: &[NotifyChannelView]) -> String {
     let row = |it: &NotifyChannelView| {
-        let to = if it.mail.is_empty() { "webhook".to_owned() } else { it.mail.join(", ") };
+        let to = match it.format {
+            _ if !it.mail.is_empty() => it.mail.join(", "),
+            Some(WebhookFormat::Teams) => "Teams".to_owned(),
+            Some(WebhookFormat::Discord) => "Discord".to_owned(),
+            Some(WebhookFormat::Json) | None => "webhook".to_owned(),
+        };
         [it.name.clone(), to, it.server.clone(), it.pending.to_string(), it.failure.clone().unwrap_or_default()]
     };
     table(["NAME", "TO", "SERVER", "PENDING", "ERROR"], &[3], channels.iter().map(row))

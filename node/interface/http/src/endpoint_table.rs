@@ -215,7 +215,7 @@ macro_rules! verbs {
             Notifications {
                 Admin Read GET "/v1/notifications" channels() -> Vec<NotifyChannelView>, "All notification channels";
                 Admin Create POST "/v1/notifications" add_channel(): AddNotifyChannel -> NotifyChannelView, "Add a notification channel";
-                Admin Write POST "/v1/notifications/{name}/test" test_channel(name) -> NotifyChannelView, "Send a test message from the responding node";
+                Admin SlowWrite POST "/v1/notifications/{name}/test" test_channel(name) -> NotifyChannelView, "Send a test message from the responding node";
                 Admin Write DELETE "/v1/notifications/{name}" remove_channel(name) -> NotifyChannelView, "Remove a notification channel";
             }
 

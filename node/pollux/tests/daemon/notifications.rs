@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use pollux_api::{NotificationKind, NotificationMessage};
 
-use crate::harness::{TestCluster, address, wait_until};
+use crate::harness::{TestCluster, address, shell, wait_until};
 
 /// aiosmtpd, which stores its mail in a maildir.
 struct MailServer {
@@ -24,6 +24,9 @@ struct MailServer {
 impl MailServer {
     fn start(listen: SocketAddr, maildir: PathBuf) -> Self {
         let mut command = Command::new("/usr/bin/python3");
+        command
+            .env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/daemon"))
+            .env("PYTHONDONTWRITEBYTECODE", "1");
         command.args([
             "-m",
             "aiosmtpd",
@@ -31,7 +34,7 @@ impl MailServer {
             "--listen",
             &listen.to_string(),
             "--class",
-            "aiosmtpd.handlers.Mailbox",
+            "picky_mailbox.PickyMailbox",
         ]);
         let server = Self { process: command.arg(&maildir).spawn().unwrap(), maildir };
         wait_until("the mail server", || TcpStream::connect(listen), Result::is_ok).unwrap();
@@ -52,7 +55,7 @@ impl Drop for MailServer {
     }
 }
 
-/// Serves a webhook at `/hook?token=secret`, and collects its messages.
+/// Serves a webhook at `/hook?token=secret`, and collects its messages. With `&small` it takes only 2 KiB.
 pub(crate) fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, messages) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
@@ -65,7 +68,11 @@ pub(crate) fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>
             let mut body =
                 vec![0; head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap()];
             stream.read_exact(&mut body).unwrap();
-            let is_known = head[0].starts_with("POST /hook?token=secret ");
+            if head[0].contains("&small") && body.len() > 2_048 {
+                write!(stream.get_mut(), "HTTP/1.1 413 Content Too Large\r\n\r\n").unwrap();
+                continue;
+            }
+            let is_known = head[0].starts_with("POST /hook?token=secret");
             collected.lock().extend(is_known.then(|| serde_json::from_slice(&body).unwrap()));
             write!(stream.get_mut(), "HTTP/1.1 {}\r\n\r\n", if is_known { "204 No Content" } else { "404 Not Found" })
                 .unwrap();
@@ -97,6 +104,8 @@ fn channels_are_checked_and_keep_their_secrets() {
     let shown =
         ["notify list -o json", "events", "cluster show"].map(|words| cluster.run(words).success().out).concat();
     assert!(!(failed + &shown).contains("secret"), "{shown}");
+    let files_with_url = shell(&cluster.state_dir("n1"), "grep -rl wrong/secret . | xargs dirname | sort -u");
+    assert_eq!(files_with_url.trim(), "./secrets");
 
     cluster.run(&format!("notify add ops --mail ops@example.org --smtp {smtp}")).failed(4, &["taken"]);
     cluster.run(&format!("notify add other --mail ops --smtp {smtp}")).failed(2, &["not a mail address"]);
@@ -133,4 +142,33 @@ fn failures_are_reported_once_by_a_new_leader_and_without_a_quorum() {
         let kinds = wait_until("the end", || reports(key), |kinds| kinds.len() > 1);
         assert_eq!(kinds, [NotificationKind::Problem, NotificationKind::Resolved], "{key}");
     }
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn difficult_servers_get_each_event_once() {
+    let mut cluster = TestCluster::new(3);
+    cluster.add_pools("fast");
+    let ((webhook, messages), smtp) = (serve_webhook(), address(9));
+    let server = MailServer::start(smtp, cluster.dir().join("mail"));
+    for number in 0..6 {
+        cluster.run(&format!("volume create v{number} --size 1M --pool n2:fast --pool n1:fast")).success();
+    }
+    cluster.run(&format!("notify add ops --mail unknown@example.org,slow@example.org --smtp {smtp}")).success();
+    cluster.run(&format!("notify add chat --webhook http://{webhook}/hook?token=secret&small")).success();
+    cluster.run("notify test ops").failed(4, &["rejected unknown@example.org", "other recipients"]);
+    cluster.run("cluster set --rebuild-after 10s").success();
+
+    // The host that got the URL is the one that fails.
+    cluster.stop("n1");
+    let events =
+        || -> Vec<u64> { messages.lock().iter().flat_map(|it| &it.items).filter_map(|item| item.event).collect() };
+    wait_until("the rebuilds", events, |events| events.len() >= 12);
+    assert!(events().is_sorted_by(|earlier, later| earlier < later), "{:?}", events());
+
+    let channels = || cluster.json_on("n2", "notify list");
+    wait_until("the failure", channels, |all| all[1]["failure"].to_string().contains("unknown@example.org"));
+    wait_until("the mail", || server.received(), |mail| mail.contains("cannot deliver"));
+    let mail = server.received();
+    assert_eq!(mail.matches("Z  problem: node n1 is down").count(), 1, "{mail}");
 }

@@ -9,6 +9,7 @@ use pollux_http::{SingleSignOn, blocking};
 use pollux_oidc::{Attempt, Claims, OidcError, Provider, ProviderSettings};
 use pollux_state::{
     AccessCommand, ProviderIdentity,
+    feature_level::HOST_SECRETS_SINCE,
     notifications::Secret,
     single_sign_on::{self, GroupRole, OidcProvider, USER_SUFFIX},
     text_sanitizing::sanitize,
@@ -16,7 +17,10 @@ use pollux_state::{
 use tokio::sync::Semaphore;
 
 use super::users::{network_views, role_from_api, role_view, scope_from_api};
-use crate::api_helpers::{DaemonApiService, dry_run_commands};
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands},
+    host_secrets,
+};
 
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 
@@ -39,12 +43,16 @@ impl SingleSignOn for DaemonApiService {
         let scopes = scopes.map(|all| all.join(" ")).or_else(|| kept(|old| &old.scopes));
         let client_secret = match client_secret {
             Some(secret) => Some(Secret(secret.0)).filter(|secret| !secret.0.is_empty()),
-            None => old.as_ref().filter(|old| old.client_id == client_id).and_then(|old| old.client_secret.clone()),
+            None => match old.clone().filter(|old| old.client_id == client_id) {
+                Some(old) => self.with_secret(old).await?.client_secret,
+                None => None,
+            },
         };
         let provider = OidcProvider {
             issuer,
             client_id,
             client_secret,
+            stored_secret: None,
             ca_certificates: ca_certificates.or_else(|| kept(|old| &old.ca_certificates)).unwrap_or_default(),
             scopes: scopes.clone().unwrap_or_default(),
             username_claim: username_claim
@@ -59,7 +67,11 @@ impl SingleSignOn for DaemonApiService {
             let scopes = if scopes.is_some() { settings.scopes.clone() } else { offered.join(" ") };
             Ok(OidcProvider { issuer: found.issuer().to_owned(), scopes, ..settings.clone() })
         });
-        self.change_single_sign_on(command(provider.await?)).await
+        let mut provider = provider.await?;
+        if let Some(secret) = provider.client_secret.take_if(|_| self.applied().level >= HOST_SECRETS_SINCE) {
+            provider.stored_secret = Some(host_secrets::store(&self.0, secret).await?);
+        }
+        self.change_single_sign_on(command(provider)).await
     }
 
     async fn remove_provider(&self) -> Result<SingleSignOnView, ApiError> {
@@ -88,6 +100,18 @@ impl DaemonApiService {
         self.single_sign_on().await
     }
 
+    /// The provider's settings with the client secret in them.
+    async fn with_secret(&self, mut provider: OidcProvider) -> Result<OidcProvider, ApiError> {
+        if let Some(id) = provider.stored_secret.take() {
+            let secret = host_secrets::fetch(&self.0, id).await.map_err(|error| ApiError {
+                message: format!("cannot get the client secret: {}", error.message),
+                ..error
+            })?;
+            provider.client_secret = Some(secret);
+        }
+        Ok(provider)
+    }
+
     fn sign_on_settings(&self) -> Result<single_sign_on::SingleSignOn, ApiError> {
         let settings = self.applied().access.single_sign_on.as_deref().cloned();
         settings.ok_or_else(|| {
@@ -110,7 +134,7 @@ impl DaemonApiService {
         query: String,
     ) -> Result<ProviderIdentity, ApiError> {
         let single_sign_on::SingleSignOn { provider, groups } = self.sign_on_settings()?;
-        let claims = call_provider(provider.clone(), move |provider, settings| {
+        let claims = call_provider(self.with_secret(provider.clone()).await?, move |provider, settings| {
             let attempt = Attempt { secret: &attempt.to_string(), callback: &callback };
             provider.finish(attempt, &query, &[&settings.username_claim, &settings.groups_claim])
         })

@@ -4,13 +4,19 @@ use pollux_api::{
     AddNotifyChannel, ApiError, ErrorCode, NotificationItem, NotificationKind, NotifyChannelView, Problem, ProblemCode,
 };
 use pollux_http::Notifications;
-use pollux_notify::{DeliveryError, address, message};
+use pollux_notify::{DeliveryError, RejectedRecipients, address, message};
 use pollux_state::{
     ClusterState, NotifyCommand,
-    notifications::{NotifyChannel, NotifyTarget},
+    backup::SecretsId,
+    feature_level::HOST_SECRETS_SINCE,
+    notifications::{NotifyChannel, NotifyTarget, WebhookFormat},
 };
 
-use crate::{api_helpers::DaemonApiService, name_lookup::not_found};
+use crate::{
+    api_helpers::{DaemonApiService, dry_run_commands},
+    host_secrets,
+    name_lookup::not_found,
+};
 
 impl Notifications for DaemonApiService {
     async fn channels(&self) -> Result<Vec<NotifyChannelView>, ApiError> {
@@ -20,7 +26,11 @@ impl Notifications for DaemonApiService {
 
     async fn add_channel(&self, request: AddNotifyChannel) -> Result<NotifyChannelView, ApiError> {
         let target = address::parse(&request).map_err(|error| ApiError::invalid(error.to_string()))?;
-        self.propose(NotifyCommand::AddChannel { name: request.name.clone(), target }.into()).await?;
+        let state = self.state().await;
+        let add = |target, secret| NotifyCommand::AddChannel { name: request.name.clone(), target, secret }.into();
+        dry_run_commands(&self.0, &state, [&add(target.clone(), None)])?;
+        let (target, secret) = self.without_secret(&state, target).await?;
+        self.propose(add(target, secret)).await?;
         let state = self.applied();
         Ok(view(&state, &request.name, find(&state, &request.name)?))
     }
@@ -33,15 +43,18 @@ impl Notifications for DaemonApiService {
             self.0.wall.now(),
             format!("this is a test of notification channel {name}"),
         );
-        self.send(&channel.target, vec![item]).await.map_err(|error| {
-            let (node, server) = (self.0.identity.name(), address::server(&channel.target));
-            ApiError::new(
-                ErrorCode::NotificationFailed,
-                format!("{node} cannot deliver a message to {server}: {error}"),
-            )
-            .node(node)
-            .todo("check that every node can reach that server, and trusts its certificate")
+        let node = self.0.identity.name();
+        let server = address::server(&channel.target);
+        let failed = |message: String| ApiError::new(ErrorCode::NotificationFailed, message).node(node);
+        let rejected = self.send(channel, vec![item]).await.map_err(|error| match error {
+            SendError::Secret(error) => error,
+            SendError::Delivery(error) => failed(format!("{node} cannot deliver a message to {server}: {error}"))
+                .todo("check that every node can reach that server, and trusts its certificate"),
         })?;
+        if !rejected.is_empty() {
+            return Err(failed(format!("{server} has the message for the other recipients, but rejected {rejected}"))
+                .todo("remove the channel, and add it with the right addresses"));
+        }
         Ok(view(&state, name, channel))
     }
 
@@ -53,11 +66,42 @@ impl Notifications for DaemonApiService {
     }
 }
 
+/// The reason why a message was not sent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SendError {
+    #[error(transparent)]
+    Secret(ApiError),
+    #[error(transparent)]
+    Delivery(DeliveryError),
+}
+
 impl DaemonApiService {
     /// Sends one message from this node.
-    pub(super) async fn send(&self, target: &NotifyTarget, items: Vec<NotificationItem>) -> Result<(), DeliveryError> {
+    pub(super) async fn send(
+        &self,
+        channel: &NotifyChannel,
+        items: Vec<NotificationItem>,
+    ) -> Result<RejectedRecipients, SendError> {
+        let mut target = channel.target.clone();
+        if let Some((id, secret)) = channel.secret.zip(target.secret_mut()) {
+            *secret = host_secrets::fetch(&self.0, id).await.map_err(SendError::Secret)?;
+        }
         let message = message::compose(&self.0.identity.cluster().to_string(), self.0.identity.name(), items);
-        pollux_notify::deliver(target, &message).await
+        pollux_notify::deliver(&target, &message).await.map_err(SendError::Delivery)
+    }
+
+    /// Moves the secret of an address into a file on this host, once all nodes understand that.
+    pub(super) async fn without_secret(
+        &self,
+        state: &ClusterState,
+        mut target: NotifyTarget,
+    ) -> Result<(NotifyTarget, Option<SecretsId>), ApiError> {
+        if state.level >= HOST_SECRETS_SINCE
+            && let Some(secret) = address::take_secret(&mut target)
+        {
+            return Ok((target, Some(host_secrets::store(&self.0, secret).await?)));
+        }
+        Ok((target, None))
     }
 }
 
@@ -74,6 +118,12 @@ fn view(state: &ClusterState, name: &str, channel: &NotifyChannel) -> NotifyChan
         name: name.into(),
         mail: if let NotifyTarget::Mail { to, .. } = &channel.target { to.clone() } else { Vec::new() },
         server: address::server(&channel.target),
+        format: match channel.target {
+            NotifyTarget::Mail { .. } => None,
+            NotifyTarget::Webhook { format: WebhookFormat::Json, .. } => Some(pollux_api::WebhookFormat::Json),
+            NotifyTarget::Webhook { format: WebhookFormat::Teams, .. } => Some(pollux_api::WebhookFormat::Teams),
+            NotifyTarget::Webhook { format: WebhookFormat::Discord, .. } => Some(pollux_api::WebhookFormat::Discord),
+        },
         pending: message::pending(state, channel.delivered).len() as u64,
         failure: channel.failure.clone(),
     }
@@ -82,7 +132,7 @@ fn view(state: &ClusterState, name: &str, channel: &NotifyChannel) -> NotifyChan
 /// The channels whose last delivery failed.
 pub(crate) fn problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.notifications.channels.iter().filter_map(|(name, channel)| {
-        let what = format!("notification channel {name} gets no messages: {}", channel.failure.as_ref()?);
+        let what = format!("notification channel {name} cannot deliver: {}", channel.failure.as_ref()?);
         let todo = format!(
             "fix the cause, and check with `pollux notify test {name}`; the cluster retries within five minutes"
         );

@@ -3,19 +3,25 @@
 //! The log records a delivery after the server has confirmed it. A leader that dies in between causes a repeated
 //! message, never a lost one.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use pollux_http::Cluster as _;
-use pollux_notify::{message, outbox::Outbox, problem_tracker::ProblemTracker};
+use pollux_notify::{
+    message,
+    outbox::{Attempt, Outbox},
+    problem_tracker::ProblemTracker,
+};
 use pollux_state::{
     ClusterState, NotifyCommand,
+    feature_level::HOST_SECRETS_SINCE,
     limits::{ClusterLimits, FAILURE_REASON_MAX},
     notifications::NotifyChannel,
     text_sanitizing::clip,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use super::channels::SendError;
 use crate::api_helpers::DaemonApiService;
 
 /// Interval between checks for events.
@@ -25,7 +31,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 
 /// The state, if this node leads a cluster that has channels.
-fn state_as_sender(api: &DaemonApiService) -> Option<Arc<ClusterState>> {
+fn state_as_leader(api: &DaemonApiService) -> Option<Arc<ClusterState>> {
     let leads = *api.consensus().leader().borrow() == Some(api.0.identity.node());
     Some(api.applied()).filter(|state| leads && !state.notifications.is_unused())
 }
@@ -37,7 +43,7 @@ pub(super) async fn record_problems(api: &DaemonApiService) {
             SAMPLE_INTERVAL + SAMPLE_INTERVAL_PER_NODE * u32::try_from(api.applied().nodes.len()).unwrap_or_default(),
         )
         .await;
-        let status = if state_as_sender(api).is_some() { api.cluster().await.ok() } else { None };
+        let status = if state_as_leader(api).is_some() { api.cluster().await.ok() } else { None };
         let Some(status) = status.filter(|it| it.may_lose.is_some()) else {
             tracker = ProblemTracker::default();
             continue;
@@ -49,55 +55,105 @@ pub(super) async fn record_problems(api: &DaemonApiService) {
     }
 }
 
+/// The state, if this node delivers the events. A witness has no secrets, so while one leads, the first host does.
+fn state_as_sender(api: &DaemonApiService) -> Option<Arc<ClusterState>> {
+    let state = api.applied();
+    let mut sender = (*api.consensus().leader().borrow())?;
+    if state.level >= HOST_SECRETS_SINCE && state.nodes.get(&sender)?.witness {
+        sender = state.hosts().map(|host| host.id).find(|host| !state.availability.down.contains(host))?;
+    }
+    (sender == api.0.identity.node()).then_some(state)
+}
+
+/// Serves each channel by itself, so that a slow server delays no other.
 pub(super) async fn deliver(api: &DaemonApiService) {
-    let (started, mut outboxes) = (Instant::now(), BTreeMap::<String, Outbox>::new());
+    let mut served = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        sleep(POLL_INTERVAL).await;
-        let Some(state) = state_as_sender(api) else {
-            outboxes.clear();
-            continue;
-        };
-        let channels = &state.notifications.channels;
-        outboxes = channels.keys().map(|name| (name.clone(), outboxes.remove(name).unwrap_or_default())).collect();
-        let each = channels.iter().zip(outboxes.values_mut());
-        join_all(each.map(|((name, channel), outbox)| serve(api, &state, name, channel, outbox, started))).await;
+        tokio::select! {
+            Some(name) = running.next() => drop(served.remove(&name)),
+            _ = ticks.tick() => {
+                let Some(state) = state_as_sender(api) else { continue };
+                for name in state.notifications.channels.keys().filter(|name| served.insert((*name).clone())) {
+                    running.push(serve(api, name.clone()));
+                }
+            }
+        }
     }
 }
 
-async fn serve(
+/// Serves a channel until it is removed, or another node sends. Returns its name.
+async fn serve(api: &DaemonApiService, name: String) -> String {
+    let started = Instant::now();
+    let mut outbox = Outbox::default();
+    while let Some(state) = state_as_sender(api)
+        && let Some(channel) = state.notifications.channels.get(&name)
+    {
+        if channel.secret.is_none() {
+            move_secret(api, &state, &name, channel).await;
+        }
+        if let Some((delivered, failure)) = Box::pin(send_due(api, &state, channel, &mut outbox, started)).await
+            && (delivered, &failure) != (channel.delivered, &channel.failure)
+        {
+            if let Some(error) = &failure {
+                tracing::warn!(channel = name, error, "cannot deliver a notification");
+            }
+            record(api, NotifyCommand::RecordDelivery { name: name.clone(), delivered, failure }).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    name
+}
+
+/// Takes the secret of a channel that an earlier version has added out of the state.
+async fn move_secret(api: &DaemonApiService, state: &ClusterState, name: &str, channel: &NotifyChannel) {
+    match api.without_secret(state, channel.target.clone()).await {
+        Ok((target, Some(secret))) => {
+            record(api, NotifyCommand::MoveSecret { name: name.into(), target, secret }).await
+        }
+        Ok((_, None)) => {}
+        Err(error) => tracing::debug!(channel = name, %error, "the channel's secret stays in the log for now"),
+    }
+}
+
+/// Sends the events that are due. Returns the channel's new cursor and failure, if there was an attempt.
+async fn send_due(
     api: &DaemonApiService,
     state: &ClusterState,
-    name: &str,
     channel: &NotifyChannel,
     outbox: &mut Outbox,
     started: Instant,
-) {
+) -> Option<(u64, Option<String>)> {
     let now = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let items = message::pending(state, channel.delivered);
-    let (delivered, failure) = if outbox.is_due(items.len(), now()) {
-        // A deposed leader does not know that yet, and its successor sends the same events.
-        if api.health().await.is_none() {
-            return;
-        }
-        let result = api.send(&channel.target, items).await;
-        outbox.record(result.is_ok(), now());
-        match result {
-            Ok(()) => (state.last_event, None),
-            Err(error) => {
-                tracing::warn!(channel = name, %error, "cannot deliver a notification");
-                (channel.delivered, Some(clip(&error.to_string(), FAILURE_REASON_MAX)))
-            }
-        }
-    } else if items.is_empty()
-        && state.last_event.saturating_sub(channel.delivered) > ClusterLimits::at(state.level).events as u64 / 4
-    {
+    let mut items = message::pending(state, channel.delivered);
+    let Some(count) = outbox.due(items.len(), now()) else {
         // Keeps the cursor among the retained events.
-        (state.last_event, None)
-    } else {
-        return;
+        let is_far_behind =
+            state.last_event.saturating_sub(channel.delivered) > ClusterLimits::at(state.level).events as u64 / 4;
+        return (items.is_empty() && is_far_behind).then(|| (state.last_event, channel.failure.clone()));
     };
-    if (delivered, &failure) != (channel.delivered, &channel.failure) {
-        record(api, NotifyCommand::RecordDelivery { name: name.into(), delivered, failure }).await;
+    // A deposed leader does not know that yet, and its successor sends the same events.
+    api.health().await?;
+
+    let next_event = items.split_off(count).first().and_then(|item| item.event);
+    let result = api.send(channel, items).await;
+    let attempt = match &result {
+        Ok(_) => Attempt::Delivered,
+        Err(SendError::Delivery(error)) if error.may_be_too_long() => Attempt::TooLong,
+        Err(_) => Attempt::Failed,
+    };
+    outbox.record(attempt, count, now());
+    let failure = |text: String| Some(clip(&text, FAILURE_REASON_MAX));
+    match result {
+        Ok(rejected) => {
+            let delivered = next_event.map_or(state.last_event, |next| next - 1);
+            Some((delivered, failure(format!("the server rejected {rejected}")).filter(|_| !rejected.is_empty())))
+        }
+        // A shorter message follows at once.
+        Err(_) if attempt == Attempt::TooLong && count > 1 => None,
+        Err(error) => Some((channel.delivered, failure(error.to_string()))),
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) async fn run(api: &DaemonApiService) {
     tokio::join!(
         Box::pin(deliveries::record_problems(api)),
         Box::pin(deliveries::deliver(api)),
-        Box::pin(quorum_alert::run(api))
+        Box::pin(quorum_alert::run(api)),
+        Box::pin(crate::host_secrets::synchronize(&api.0))
     );
 }

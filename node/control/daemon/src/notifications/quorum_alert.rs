@@ -1,6 +1,6 @@
 //! Reports the loss of the quorum, which no leader can.
 //!
-//! Among the nodes that still reach each other, the one with the lowest number sends the message, and later the one
+//! Among the nodes that still reach each other, the host with the lowest number sends the message, and later the one
 //! that says that the quorum is back.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use pollux_api::{NotificationItem, NotificationKind};
 use pollux_notify::message;
-use pollux_state::ClusterState;
+use pollux_state::{ClusterState, id::NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -39,11 +39,11 @@ pub(super) async fn run(api: &DaemonApiService) {
             continue;
         }
         let item = alert(api, is_lost);
-        let results = join_all(due.iter().map(|(_, channel)| api.send(&channel.target, vec![item.clone()]))).await;
+        let results = join_all(due.iter().map(|(_, channel)| api.send(channel, vec![item.clone()]))).await;
         for ((name, _), result) in due.iter().zip(&results) {
             match result {
-                Ok(()) if is_lost => drop(alerted.insert((*name).clone())),
-                Ok(()) => drop(alerted.remove(*name)),
+                Ok(_) if is_lost => drop(alerted.insert((*name).clone())),
+                Ok(_) => drop(alerted.remove(*name)),
                 Err(error) => tracing::warn!(channel = name, %error, "cannot deliver a notification"),
             }
         }
@@ -53,9 +53,10 @@ pub(super) async fn run(api: &DaemonApiService) {
     }
 }
 
-/// True if no node with a lower number responds.
+/// True if no node before this one responds. Witnesses come last, because they have no secrets.
 async fn is_spokesman(api: &DaemonApiService, state: &ClusterState) -> bool {
-    let lower = state.nodes.iter().take_while(|(id, _)| **id < api.0.identity.node());
+    let rank = |id: &NodeId| (state.nodes.get(id).is_some_and(|node| node.witness), *id);
+    let lower = state.nodes.iter().filter(|(id, _)| rank(id) < rank(&api.0.identity.node()));
     join_all(lower.map(|(node, _)| rpc_client::query(&api.0, *node, ask::RejectedRequests)))
         .await
         .iter()

@@ -181,6 +181,8 @@ rpcs! {
     RetainedMemory as "Remnant"(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again, Local;
     /// The key and credentials of a repository, if the node has them.
     RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again, Local;
+    /// A password or the URL of a webhook, if the node has it.
+    HostSecret(id: SecretsId) -> Option<pollux_state::notifications::Secret>, RPC_MS_MAX, Again, Local;
     /// Opens a repository as of this log index.
     CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again, Local;
     /// The same, and finds the hazards of its location there.

@@ -73,6 +73,9 @@ pub(crate) async fn handle_peer_rpc(
     {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may access the data in backups"));
     }
+    if role != PeerMembershipRole::Member && matches!(rpc, RpcRequest::HostSecret(_)) {
+        return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for secrets"));
+    }
     catch_up(daemon, &rpc).await?;
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
@@ -161,6 +164,7 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
             json::<ask::RetainedMemory>(&Box::pin(retained_memory::local_status(daemon, vm)).await)
         }
         RpcRequest::RepositorySecrets(id) => json::<ask::RepositorySecrets>(&backups::local_secrets(daemon, id).await),
+        RpcRequest::HostSecret(id) => json::<ask::HostSecret>(&crate::host_secrets::local(daemon, id).await),
         RpcRequest::CheckRepository(id, index) => {
             json::<ask::CheckRepository>(&Box::pin(backups::check_repository(daemon, id, index)).await)
         }

@@ -1,0 +1,90 @@
+//! The passwords and URLs of notification channels, and the client secret of single sign-on, as
+//! [files on each host](crate::secret_files).
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_http::blocking;
+use pollux_state::{ClusterState, backup::SecretsId, notifications::Secret};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    api_helpers::reject_on_witness,
+    daemon_context::DaemonContext,
+    peers::{rpc::ask, rpc_client},
+    secret_files,
+};
+
+/// Interval between looks for new secrets. Until another host has one, it depends on the host that stored it.
+const FETCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between attempts after a failure, and between deletions of unused files.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The secret of this name, if this host has it.
+pub(crate) async fn local(daemon: &DaemonContext, id: SecretsId) -> Option<Secret> {
+    secret_files::read(daemon.dir.secrets(), id).await
+}
+
+/// Stores a new secret on this host, and returns its name.
+pub(crate) async fn store(daemon: &DaemonContext, secret: Secret) -> Result<SecretsId, ApiError> {
+    reject_on_witness(daemon, "store a password or the URL of a webhook")?;
+    let mut random = [0; 8];
+    daemon.minter().fill(&mut random);
+    let id = SecretsId(u64::from_le_bytes(random));
+    secret_files::write(daemon.dir.secrets(), id, secret, "a secret").await?;
+    Ok(id)
+}
+
+/// A secret, from this host or from another.
+pub(crate) async fn fetch(daemon: &DaemonContext, id: SecretsId) -> Result<Secret, ApiError> {
+    if let Some(secret) = local(daemon, id).await {
+        return Ok(secret);
+    }
+    reject_on_witness(daemon, "use a password or the URL of a webhook")?;
+    let found =
+        secret_files::ask_other_hosts(daemon, |node| rpc_client::query(daemon, node, ask::HostSecret(id))).await;
+    let secret = found.ok_or_else(|| {
+        ApiError::new(ErrorCode::NodeUnreachable, "no reachable host has its password or URL")
+            .todo("start the host that got it, or give it again")
+    })?;
+    // A full disk must not stop the alert about it.
+    if let Err(error) = secret_files::write(daemon.dir.secrets(), id, secret.clone(), "a secret").await {
+        tracing::warn!(%error, "the secret has to be fetched again next time");
+    }
+    Ok(secret)
+}
+
+fn needed(state: &ClusterState) -> BTreeSet<SecretsId> {
+    let of_channels = state.notifications.channels.values().filter_map(|channel| channel.secret);
+    let of_provider = state.access.single_sign_on.as_ref().and_then(|settings| settings.provider.stored_secret);
+    of_channels.chain(of_provider).collect()
+}
+
+/// Fetches the secrets that the state names, and deletes the others. Never returns.
+pub(crate) async fn synchronize(daemon: &DaemonContext) {
+    let mut known = BTreeSet::new();
+    let mut next_upkeep = Instant::now();
+    loop {
+        sleep(FETCH_INTERVAL).await;
+        let state = daemon.applied();
+        let needed = needed(&state);
+        let is_current_host = state.nodes.get(&daemon.identity.node()).is_some_and(|node| !node.witness);
+        if !is_current_host || needed == known && Instant::now() < next_upkeep {
+            continue;
+        }
+        for id in &needed {
+            if let Err(error) = fetch(daemon, *id).await {
+                tracing::debug!(%error, "cannot get a secret");
+            }
+        }
+        // A state that is behind the log may not name all files yet.
+        if daemon.consensus.since_leader_contact().is_some_and(|silence| silence < FETCH_INTERVAL) && needed == known {
+            let directory = daemon.dir.secrets();
+            let paths = needed.iter().map(|id| secret_files::path(&directory, *id)).collect();
+            // It fails only at shutdown.
+            let _ = blocking(move || secret_files::delete_unused(&directory, &paths)).await;
+        }
+        known = needed;
+        next_upkeep = Instant::now() + UPKEEP_INTERVAL;
+    }
+}
