@@ -36,7 +36,9 @@ fn is_utf8_by_accident(text: &str, declared: &'static Encoding) -> bool {
 
 /// The encoding in an XML declaration, or in a line `.encoding = "GBK"` with or without its dot.
 fn declared_encoding(bytes: &[u8]) -> Option<&'static Encoding> {
-    let text = String::from_utf8_lossy(bytes).to_ascii_lowercase();
+    // This also spares the search through the head of a disk image.
+    let before_binary = bytes.split(|byte| *byte == 0).next()?;
+    let text = String::from_utf8_lossy(before_binary).to_ascii_lowercase();
     let value = match text.trim_start().strip_prefix("<?xml") {
         Some(declaration) => declaration.split("?>").next()?.split_once("encoding")?.1,
         None => text.lines().find_map(|line| line.trim_start_matches([' ', '\t', '.']).strip_prefix("encoding"))?,

@@ -93,10 +93,12 @@ impl FileAccess {
         let found_in = self.found_in.lock().get(from).cloned();
         let mut directories: Vec<_> = found_in.as_deref().into_iter().chain([directory_of(from)]).collect();
         directories.dedup();
+        let mut names = vec![name.as_str(), &decoded];
+        names.dedup();
 
         for is_exact in [true, false] {
             for directory in &directories {
-                for name in [name.as_str(), &decoded] {
+                for name in &names {
                     let path = if is_exact { Ok(directory.join(name)) } else { self.respell(directory, name) };
                     match path.and_then(|path| self.resolve(&path, is_exact)) {
                         // A snapshot and its parent in another directory may have the same name.

@@ -96,10 +96,13 @@ impl ArchiveEntries {
     pub(super) fn find(&self, from: &ArchiveEntry, name: &str) -> Option<&ArchiveEntry> {
         let folder = from.name.rsplit_once('/').map_or("", |(folder, _)| folder);
         let paths = [normalise(&format!("{folder}/{name}")), normalise(name)];
-        let by = |same: fn(&str, &str) -> bool| {
-            paths.iter().find_map(|path| self.iter().find(|entry| same(&entry.name, path)))
+        let exact = paths.iter().find_map(|path| self.iter().find(|entry| entry.name == *path));
+        // Of two files that differ only in their spelling, neither is known to be the right one.
+        let only_similar = |path: &String| {
+            let mut similar = self.iter().filter(|entry| is_same_file_name(&entry.name, path));
+            similar.next().filter(|_| similar.next().is_none())
         };
-        by(str::eq).or_else(|| by(is_same_file_name))
+        exact.or_else(|| paths.iter().find_map(only_similar))
     }
 }
 
