@@ -216,10 +216,10 @@ impl Ovf<'_> {
 fn bytes(setting: &'static str, quantity: &str, unit: &str, default: u64) -> Result<u64, DescriptionError> {
     let word = unit.replace(char::is_whitespace, "").to_ascii_lowercase();
     let factor = match word.strip_prefix("byte*") {
-        Some(factor) => {
+        Some(factors) => factors.split('*').try_fold(1_u64, |product, factor| {
             let (base, exponent) = factor.split_once('^').unwrap_or((factor, "1"));
-            base.parse::<u64>().ok().zip(exponent.parse().ok()).and_then(|(base, exponent)| base.checked_pow(exponent))
-        }
+            product.checked_mul(base.parse::<u64>().ok()?.checked_pow(exponent.parse().ok()?)?)
+        }),
         None if word.is_empty() => Some(default),
         None => {
             ['b', 'k', 'm', 'g', 't'].iter().position(|prefix| word.starts_with(*prefix)).map(|power| 1 << (10 * power))

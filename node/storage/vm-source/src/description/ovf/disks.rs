@@ -20,6 +20,42 @@ fn is_lun(declaration: &Element) -> bool {
     !declaration.attribute("lun_id").is_empty()
 }
 
+/// The source of a device's disk.
+enum Medium<'a> {
+    /// An entry of the `DiskSection`.
+    Declared(&'a Element),
+    /// A file of the `References`, by its ID.
+    File(&'a str),
+    /// The device has only a size, as vSphere writes it for an empty disk.
+    Empty,
+}
+
+impl<'a> Medium<'a> {
+    /// `None`: the device has neither a file nor a size.
+    fn of(item: &Item<'a>, declared: &[&'a Element]) -> Option<Self> {
+        // virt-v2v has a device refer to the file.
+        let declaration = |id: &str| {
+            let by = |name| declared.iter().copied().find(|disk| !id.is_empty() && id_in(disk.attribute(name)) == id);
+            by("diskid").or_else(|| by("fileref")).map(Self::Declared)
+        };
+        let id = id_in(item.get("hostresource"));
+        if !id.is_empty() {
+            return declaration(id).or(Some(Self::File(id)));
+        }
+        // Older versions of XenCenter give the device the ID of its disk, or name that as its connection.
+        let xen_ids = [item.get("instanceid"), item.get("connection").split(',').next().unwrap_or_default()];
+        let has_size = !item.get("virtualquantity").is_empty() && !item.get("allocationunits").is_empty();
+        xen_ids.into_iter().find_map(declaration).or(has_size.then_some(Self::Empty))
+    }
+
+    fn declaration(&self) -> Option<&'a Element> {
+        match self {
+            Self::Declared(declaration) => Some(declaration),
+            Self::File(_) | Self::Empty => None,
+        }
+    }
+}
+
 impl Ovf<'_> {
     /// Adds the boot disk, and then the others in the order of their controllers.
     pub(super) fn add_disks(&self, vm: &mut SourceVm) -> Result<(), DescriptionError> {
@@ -29,62 +65,67 @@ impl Ovf<'_> {
         if declared.len() > 4 * DEVICES_MAX {
             return Err(DescriptionError::TooManyDevices);
         }
-        // virt-v2v has a device refer to the file.
-        let declaration = |id: &str| {
-            let by = |name| declared.iter().copied().find(|disk| !id.is_empty() && id_in(disk.attribute(name)) == id);
-            by("diskid").or_else(|| by("fileref"))
-        };
 
         let mut attached = Vec::new();
         for item in self.items.iter().filter(|item| kind::DISKS.contains(&item.kind())) {
-            // Older versions of XenCenter give the device the ID of its disk, or name that as its connection.
-            let xen_ids = [item.get("instanceid"), item.get("connection").split(',').next().unwrap_or_default()];
-            let id = match id_in(item.get("hostresource")) {
-                "" => xen_ids.into_iter().find(|id| declaration(id).is_some()),
-                id => Some(id),
-            };
-            match id {
-                Some(id) => attached.push((item, id, declaration(id))),
+            match Medium::of(item, &declared) {
+                Some(medium) => attached.push((item, medium)),
                 None => vm.skip("a disk that has neither a file nor a size"),
             }
         }
-        attached.sort_by_cached_key(|(item, _, disk)| {
+        attached.sort_by_cached_key(|(item, medium)| {
             let controller = self.controller(item).map(|controller| (controller.kind(), controller.number("address")));
-            (!self.boots_from(item, *disk), controller, item.number("addressonparent"))
+            (!self.boots_from(item, medium.declaration()), controller, item.number("addressonparent"))
         });
-        for (item, id, declaration) in &attached {
-            let mut disk = match declaration {
-                Some(declaration) => self.declared_disk(vm, declaration)?,
-                None => SourceDisk { slot: (*id).to_owned(), content: self.file(id)?, ..SourceDisk::default() },
-            };
+        for (item, medium) in &attached {
+            let mut disk = self.disk_of(vm, item, medium)?;
             self.apply_device(vm, item, &mut disk);
             vm.disks.push(disk);
         }
-
-        // Another VM or deployment option may use a declaration, and a snapshot its parent.
-        let resources = self.envelope.named("hostresource").into_iter().map(Element::text);
-        let parents = declared.iter().map(|disk| disk.attribute("parentref"));
-        let used: BTreeSet<_> = resources
-            .chain(parents)
-            .map(id_in)
-            .chain(attached.iter().filter_map(|(.., disk)| Some((*disk)?.attribute("diskid"))))
-            .collect();
-        let unused = declared.iter().filter(|disk| self.is_only_system && !used.contains(disk.attribute("diskid")));
-        for declaration in unused {
-            // Some exporters leave the devices out, as oVirt does for a LUN.
-            if attached.is_empty() || is_lun(declaration) {
-                let disk = self.declared_disk(vm, declaration)?;
-                vm.disks.push(disk);
-            } else if let Ok(DiskContent::File(file)) = self.file(declaration.attribute("fileref")) {
-                vm.skip(format!("the disk {file}, which no device uses"));
-            }
-        }
+        let in_use: Vec<_> = attached.iter().filter_map(|(_, medium)| medium.declaration()).collect();
+        self.add_disks_without_device(vm, &declared, &in_use)?;
 
         // Some exporters list ISOs as disks.
         let is_iso = |disk: &SourceDisk| matches!(&disk.content, DiskContent::File(name) if name.to_ascii_lowercase().ends_with(".iso"));
         if vm.disks.iter().any(is_iso) {
             vm.disks.retain(|disk| !is_iso(disk));
             vm.skip(super::ISO);
+        }
+        Ok(())
+    }
+
+    fn disk_of(&self, vm: &mut SourceVm, item: &Item<'_>, medium: &Medium<'_>) -> Result<SourceDisk, DescriptionError> {
+        match medium {
+            Medium::Declared(declaration) => self.declared_disk(vm, declaration),
+            Medium::File(id) => Ok(SourceDisk { slot: (*id).to_owned(), content: self.file(id)?, ..SourceDisk::default() }),
+            Medium::Empty => {
+                let size = bytes("disk capacity", item.get("virtualquantity"), item.get("allocationunits"), 1)?;
+                Ok(SourceDisk { slot: item.get("elementname").to_owned(), size: Some(size), ..SourceDisk::default() })
+            }
+        }
+    }
+
+    /// Adds or names the `declared` disks that nothing refers to.
+    fn add_disks_without_device(
+        &self,
+        vm: &mut SourceVm,
+        declared: &[&Element],
+        in_use: &[&Element],
+    ) -> Result<(), DescriptionError> {
+        // Another VM or deployment option may use a declaration, and a snapshot its parent.
+        let resources = self.envelope.named("hostresource").into_iter().map(Element::text);
+        let parents = declared.iter().map(|disk| disk.attribute("parentref"));
+        let used: BTreeSet<_> =
+            resources.chain(parents).map(id_in).chain(in_use.iter().map(|disk| disk.attribute("diskid"))).collect();
+        let has_devices = !vm.disks.is_empty();
+        for declaration in declared.iter().filter(|disk| self.is_only_system && !used.contains(disk.attribute("diskid"))) {
+            // Some exporters leave the devices out, as oVirt does for a LUN.
+            if !has_devices || is_lun(declaration) {
+                let disk = self.declared_disk(vm, declaration)?;
+                vm.disks.push(disk);
+            } else if let Ok(DiskContent::File(file)) = self.file(declaration.attribute("fileref")) {
+                vm.skip(format!("the disk {file}, which no device uses"));
+            }
         }
         Ok(())
     }

@@ -53,6 +53,13 @@ fn each_device_gets_the_blank_disk_that_it_refers_to() {
 }
 
 #[test]
+fn a_device_with_only_a_size_is_a_blank_disk() {
+    let size = "<AllocationUnits>byte*1024*1024</AllocationUnits><VirtualQuantity>7</VirtualQuantity>";
+    let device = ovf_item(17, &format!("<Parent>3</Parent><AddressOnParent>2</AddressOnParent>{size}"));
+    assert_eq!(sizes_in_mib(&ovf_with(&device)), [2048, 8, 7]);
+}
+
+#[test]
 fn a_deployment_option_overrides_the_settings_of_a_device() {
     let variant = |option: &str, disk: &str| {
         let resource = format!("<HostResource>ovf:/disk/{disk}</HostResource>");
