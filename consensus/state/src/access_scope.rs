@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     annotations::check_tags,
-    feature_level::EXACT_SCOPES_SINCE,
     invalid_setting::InvalidSetting,
     limits::{NAME_MAX, SCOPE_ITEMS_MAX},
     text_sanitizing::clip,
@@ -50,13 +49,14 @@ impl AccessScope {
         self.tags.is_empty() || self.tags.iter().any(|tag| tags.contains(tag))
     }
 
-    /// True if all networks that the NIC reaches are within the scope, by the rules of this cluster level.
+    /// True if all networks that the NIC reaches are within the scope. Unless `is_exact`, a trunk also
+    /// needs the untagged network, as in version 0.4.0.
     #[must_use]
-    pub fn allows(&self, nic: &Nic, level: u32) -> bool {
+    pub fn allows(&self, nic: &Nic, is_exact: bool) -> bool {
         let on_bridge = || self.networks.iter().filter(|it| it.bridge == nic.bridge);
         let has = |vlan: u16| on_bridge().any(|it| it.vlans.ranges().any(|range| range.contains(&vlan)));
         // A trunk without a VLAN drops frames without a tag.
-        let drops_untagged = !nic.trunk.is_empty() && level >= EXACT_SCOPES_SINCE;
+        let drops_untagged = !nic.trunk.is_empty() && is_exact;
         let has_native = nic.vlan.map_or_else(|| drops_untagged || on_bridge().any(|it| it.vlans.is_empty()), has);
         self.networks.is_empty() || has_native && nic.trunk.ranges().flatten().all(has)
     }

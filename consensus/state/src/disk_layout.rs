@@ -8,7 +8,7 @@ use core::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{id::VolumeId, refusal::Refusal, vm::VmSpec};
+use crate::invalid_setting::InvalidSetting;
 
 /// The bus on which a guest sees a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,9 +41,9 @@ impl fmt::Display for BootDevice {
 }
 
 impl FromStr for BootDevice {
-    type Err = Refusal;
+    type Err = InvalidSetting;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, InvalidSetting> {
         let word = text.trim().to_ascii_lowercase();
         if word == "cdrom" {
             return Ok(Self::Cdrom);
@@ -53,13 +53,13 @@ impl FromStr for BootDevice {
             Some(number @ 1..) => Ok(Self::Disk(number - 1)),
             _ => {
                 let reason = format!("{text:?} is no boot device; give cdrom, or a disk by its number, such as disk2");
-                Err(Refusal::invalid("boot-order", reason))
+                Err(InvalidSetting("boot-order", reason))
             }
         }
     }
 }
 
-/// The settings of a VM's disks that [`VmSpec::sata_disks`] cannot express.
+/// The settings of a VM's disks that its count of SATA disks cannot express.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskLayout {
@@ -73,9 +73,9 @@ pub struct DiskLayout {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskLayoutChange {
-    /// As for [`VmSpec::set_buses`]. Overrides a count of SATA disks.
+    /// The buses of the first disks; the others become virtio disks. Overrides a count of SATA disks.
     pub buses: Option<Vec<DiskBus>>,
-    /// As [`VmSpec::boot_order`].
+    /// As [`DiskLayout::boot_order`].
     pub boot_order: Option<Vec<BootDevice>>,
 }
 
@@ -87,134 +87,9 @@ impl DiskLayoutChange {
     }
 }
 
-impl VmSpec {
-    /// Its disks with their buses, in the guest's order.
-    pub fn disk_buses(&self) -> impl Iterator<Item = (VolumeId, DiskBus)> {
-        self.data_disks().zip(0..=u8::MAX).map(|(disk, position)| {
-            let is_later = self.disk_layout.as_ref().is_some_and(|layout| layout.later_sata_disks.contains(&position));
-            let is_sata = position < self.sata_disks || is_later;
-            (disk.volume, if is_sata { DiskBus::Sata } else { DiskBus::Virtio })
-        })
-    }
-
-    /// True if the volume is one of its SATA disks.
-    #[must_use]
-    pub fn is_sata(&self, volume: VolumeId) -> bool {
-        self.disk_buses().any(|disk| disk == (volume, DiskBus::Sata))
-    }
-
-    /// True if a SATA disk follows a virtio disk.
-    #[must_use]
-    pub fn has_later_sata_disks(&self) -> bool {
-        self.disk_layout.as_ref().is_some_and(|layout| !layout.later_sata_disks.is_empty())
-    }
-
-    /// The devices that the firmware tries before the others.
-    #[must_use]
-    pub fn boot_order(&self) -> &[BootDevice] {
-        self.disk_layout.as_ref().map_or(&[], |layout| &layout.boot_order)
-    }
-
-    /// The first disk that the firmware tries. A VM with a kernel has none.
-    #[must_use]
-    pub fn boot_disk(&self) -> Option<VolumeId> {
-        if !self.kernel.is_empty() {
-            return None;
-        }
-        let first_listed = self.boot_order().iter().find_map(|device| match device {
-            BootDevice::Disk(position) => Some(usize::from(*position)),
-            BootDevice::Cdrom => None,
-        });
-        self.data_disks().nth(first_listed.unwrap_or(0)).map(|disk| disk.volume)
-    }
-
-    /// Puts its first disks on these buses, and the others on virtio.
-    pub fn set_buses(&mut self, buses: &[DiskBus]) {
-        let mut sata_positions: BTreeSet<u8> =
-            (0..u8::MAX).zip(buses).filter(|(_, bus)| **bus == DiskBus::Sata).map(|(position, _)| position).collect();
-        self.sata_disks = 0;
-        while sata_positions.remove(&self.sata_disks) {
-            self.sata_disks += 1;
-        }
-        self.change_layout(|layout| layout.later_sata_disks = sata_positions);
-    }
-
-    /// Replaces its boot order.
-    pub fn set_boot_order(&mut self, boot_order: Vec<BootDevice>) {
-        self.change_layout(|layout| layout.boot_order = boot_order);
-    }
-
-    /// Changes the layout, which is stored only if it differs from the default.
-    pub(crate) fn change_layout(&mut self, change: impl FnOnce(&mut DiskLayout)) {
-        let mut layout = self.disk_layout.take().map(|layout| *layout).unwrap_or_default();
-        change(&mut layout);
-        self.disk_layout = (layout != DiskLayout::default()).then(|| Box::new(layout));
-    }
-
-    /// Drops the settings of the positions at which it no longer has a disk.
-    pub(crate) fn trim_layout(&mut self) {
-        let count = self.data_disks().count();
-        self.change_layout(|layout| {
-            layout.later_sata_disks.retain(|position| usize::from(*position) < count);
-            layout.boot_order.retain(|device| device.exists_among(count));
-        });
-    }
-
-    /// Inserts a new first disk, from which it boots. That takes the bus of the previous boot disk, for which the guest
-    /// is known to have a driver.
-    pub(crate) fn insert_boot_disk(&mut self, volume: VolumeId) {
-        let is_sata = self.boot_disk().map_or(self.sata_disks > 0, |previous| self.is_sata(previous));
-        let mut buses = Vec::from([if is_sata { DiskBus::Sata } else { DiskBus::Virtio }]);
-        buses.extend(self.disk_buses().map(|(_, bus)| bus));
-        self.disks.insert(0, crate::vm::AttachedDisk::data(volume));
-        self.set_buses(&buses);
-        self.change_layout(|layout| layout.boot_order.retain(|device| *device == BootDevice::Cdrom));
-    }
-
-    /// Removes a volume. The other disks keep their buses and their places in the boot order.
-    pub(crate) fn remove_volume(&mut self, volume: VolumeId) {
-        let removed = self.data_disks().zip(0..=u8::MAX).find(|(disk, _)| disk.volume == volume);
-        let removed = removed.map(|(_, position)| position);
-        let buses: Vec<_> = self.disk_buses().filter(|(disk, _)| *disk != volume).map(|(_, bus)| bus).collect();
-        self.disks.retain(|disk| disk.volume != volume);
-        let Some(removed) = removed else { return };
-
-        self.set_buses(&buses);
-        self.change_layout(|layout| {
-            layout.boot_order.retain(|device| *device != BootDevice::Disk(removed));
-            for device in &mut layout.boot_order {
-                if let BootDevice::Disk(position) = device
-                    && *position > removed
-                {
-                    *position -= 1;
-                }
-            }
-        });
-    }
-
-    /// Checks that the layout names only disks that it has, and each boot device once.
-    pub(crate) fn check_disk_layout(&self) -> Result<(), Refusal> {
-        let Some(layout) = &self.disk_layout else { return Ok(()) };
-        let count = self.data_disks().count();
-        if layout.later_sata_disks.last().is_some_and(|position| usize::from(*position) >= count) {
-            return Err(Refusal::invalid("buses", format!("there are more of them than the VM's {count} disks")));
-        }
-        let mut listed = BTreeSet::new();
-        for device in &layout.boot_order {
-            if !device.exists_among(count) {
-                return Err(Refusal::invalid("boot-order", format!("it names {device}, but the VM has {count} disks")));
-            }
-            if !listed.insert(device) {
-                return Err(Refusal::invalid("boot-order", format!("{device} is listed twice; give it once")));
-            }
-        }
-        Ok(())
-    }
-}
-
 impl BootDevice {
     /// True if a VM with this many disks can have the device.
-    fn exists_among(self, disks: usize) -> bool {
+    pub(crate) fn exists_among(self, disks: usize) -> bool {
         match self {
             Self::Disk(position) => usize::from(position) < disks,
             Self::Cdrom => true,

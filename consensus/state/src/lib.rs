@@ -74,6 +74,7 @@ pub mod unprotected_time;
 pub mod validation;
 pub mod vlan;
 pub mod vm;
+mod vm_disks;
 pub mod vm_generation_id;
 pub mod vm_limits;
 pub mod volume;

@@ -8,7 +8,6 @@ use crate::{
     access_role::AccessRole,
     access_scope::AccessScope,
     backup::SecretsId,
-    feature_level::EXACT_SCOPES_SINCE,
     invalid_setting::InvalidSetting,
     limits::{OIDC_CERTIFICATES_MAX, OIDC_TEXT_MAX, SCOPE_ITEMS_MAX},
     notifications::Secret,
@@ -71,11 +70,10 @@ pub struct Rights {
 }
 
 impl SingleSignOn {
-    /// The rights of a member of these groups, by the rules of this cluster level.
+    /// The rights of a member of these groups. Unless `is_exact`, by the rules of version 0.4.0.
     #[must_use]
-    pub fn rights_of(&self, groups: &[String], level: u32) -> Option<Rights> {
+    pub fn rights_of(&self, groups: &[String], is_exact: bool) -> Option<Rights> {
         let own = || self.groups.iter().enumerate().filter(|(_, grant)| groups.contains(&grant.group));
-        let is_exact = level >= EXACT_SCOPES_SINCE;
         let rank = |GroupRole { role, scope, .. }: &GroupRole| {
             if is_exact {
                 (*role, scope.is_unlimited(), false)

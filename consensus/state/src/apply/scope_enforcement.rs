@@ -185,7 +185,7 @@ fn check_new_nics(old: Option<&Vm>, new: &Vm, grants: &[&AccessScope], level: u3
     };
     let is_old = |nic: &Nic| old.into_iter().flat_map(nics).any(|old| is_same(old, nic));
     let covering = || grants.iter().filter(|grant| grant.covers(&new.spec.annotations().tags));
-    let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows(nic, level));
+    let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows(nic, level >= EXACT_SCOPES_SINCE));
     let Some(nic) = nics(new).find(|nic| !is_allowed(nic) && !is_old(nic)) else { return Ok(()) };
     let allowed: Vec<String> =
         covering().flat_map(|grant| &grant.networks).map(|network| format!("{network}")).collect();

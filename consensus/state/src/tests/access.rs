@@ -156,8 +156,11 @@ fn groups_never_add_up_to_more_than_each_grants() {
         group("dmz", AccessRole::Operator, scope(&[], &["br1"])),
     ];
     let settings = SingleSignOn { provider: provider(), groups };
-    let rights_at = |level, groups: &[&str]| {
-        let rights = settings.rights_of(&groups.iter().map(ToString::to_string).collect::<Vec<_>>(), level)?;
+    let rights_at = |level: u32, groups: &[&str]| {
+        let rights = settings.rights_of(
+            &groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            level >= crate::feature_level::EXACT_SCOPES_SINCE,
+        )?;
         Some((rights.role, rights.scope, rights.grants))
     };
     let operator = |scope, grants| Some((AccessRole::Operator, scope, grants));

@@ -27,7 +27,6 @@ mod cluster;
 mod cluster_problem;
 mod cluster_shutdown;
 pub mod console;
-mod disk_bus;
 mod error;
 mod event;
 mod failover;
@@ -87,7 +86,6 @@ pub use chaos::{
 pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
 pub use cluster_problem::{Problem, ProblemCode, Subjects};
 pub use cluster_shutdown::ClusterShutdownView;
-pub use disk_bus::DiskBus;
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};
@@ -150,8 +148,8 @@ pub use vm::{
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_limits::VmLimits;
 pub use vm_spec::{
-    CreateNic, CreateVm, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, NicModel,
-    SetVm, VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
+    CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT,
+    NicModel, SetVm, VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,

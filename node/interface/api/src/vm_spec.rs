@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskBus, Protection, SetVmAffinity, VmLimits};
+use crate::{Protection, SetVmAffinity, VmLimits};
 
 /// Default guest memory in MiB.
 pub const MEMORY_MIB_DEFAULT: u64 = 256;
@@ -50,6 +50,18 @@ pub enum NicModel {
     Virtio,
     /// Intel 82574L, for guests without virtio drivers. It cannot be hotplugged.
     E1000e,
+}
+
+/// The bus on which a guest sees a disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskBus {
+    /// virtio-blk.
+    #[default]
+    Virtio,
+    /// SATA, for guests without virtio drivers. It cannot be hotplugged.
+    #[serde(alias = "SATA")]
+    Sata,
 }
 
 /// Firmware that boots a VM without a kernel.
@@ -488,6 +500,20 @@ impl CreateVm {
     #[must_use]
     pub fn has_screen(&self) -> bool {
         self.screen || self.windows || !self.discs.is_empty()
+    }
+
+    /// The bus of the disk at this position, counted from 0.
+    #[must_use]
+    pub fn bus(&self, position: usize) -> DiskBus {
+        let by_count = if position < self.sata_disks.into() { DiskBus::Sata } else { DiskBus::Virtio };
+        self.buses.get(position).copied().unwrap_or(by_count)
+    }
+
+    /// Sets the buses of all disks, as a definition reports them: `buses` stays empty if `sata_disks` says it all.
+    pub fn set_buses(&mut self, buses: Vec<DiskBus>) {
+        let leading = buses.iter().take_while(|bus| **bus == DiskBus::Sata).count();
+        self.sata_disks = u8::try_from(leading).unwrap_or(u8::MAX);
+        self.buses = if buses[leading..].contains(&DiskBus::Sata) { buses } else { Vec::new() };
     }
 
     /// True if the VM gets a TPM.

@@ -132,6 +132,7 @@ fn what_is_exported_can_be_applied() {
     let site = cluster.run("export").success().out;
     assert_eq!(cluster.steps(&site, ""), [""; 0]);
 
+    drop(cluster);
     let empty = TestCluster::with_pool();
     empty.add_vault("");
     empty.apply(&site.replace("autostart = true", "autostart = true\nstart = false"), "").success();
@@ -142,8 +143,8 @@ fn what_is_exported_can_be_applied() {
 fn a_renamed_vm_keeps_its_own_disks() {
     let cluster = TestCluster::with_pool();
     cluster.vm_with_disk("old", "");
-    cluster.run("volume create old-disk --size 1M").success();
-    cluster.run("volume create extra --size 1M").success();
+    cluster.run("volume create old-disk --size 1M --pool n1:fast").success();
+    cluster.run("volume create extra --size 1M --pool n1:fast").success();
     cluster.run("volume attach old-disk --vm old").success();
     cluster.run("vm rename old new").success();
 

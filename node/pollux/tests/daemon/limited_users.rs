@@ -265,6 +265,7 @@ fn a_quota_binds_users_but_not_admins() {
     // The VM's host proposes these.
     ann.run("vm start web --wait").success();
     ann.run("vm grow web --vcpus 4").failed(4, &["quota is 3"]);
+    ann.run("vm stop web --force").success();
     cluster.run("quota set shop --storage 1M").success();
     ann.run("snapshot create web more").failed(4, &["quota is 1"]);
 
@@ -282,7 +283,7 @@ fn a_job_can_protect_its_backups_from_a_teams_admin() {
     cluster.run("backup job create nightly --vms all --at 02:00 --protect-backups").success();
     cluster.run("backup job run nightly").success();
     cluster.wait_json("backup job list", |jobs| !jobs[0]["last_success"].is_null() && jobs[0]["pending"] == 0);
-    let delete = format!("backup delete {} --yes", cluster.json("backup list")[0]["id"].as_str().unwrap());
+    let delete = format!("backup delete web --id {} --yes", cluster.json("backup list")[0]["id"].as_str().unwrap());
 
     ann.run(&delete).failed(DENIED, &["nightly"]);
     cluster.run("backup job set nightly --protect-backups=no").success();

@@ -108,7 +108,7 @@ fn from_environment(variable: &str, default: u64) -> u64 {
 fn a_plan_that_passes_is_applied_and_settles() {
     let place = Workplace::new();
     let tofu = place.install_tofu();
-    place.succeed("pollux volume create golden --size 8M");
+    place.succeed("pollux volume create golden --size 8M --pool n1:small");
     place
         .succeed("pollux vm create golden --volume golden --no-start --memory 128M --screen --nic br0 --firmware uefi");
     place.succeed("pollux image add golden --vm golden --yes");

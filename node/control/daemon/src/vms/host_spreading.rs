@@ -37,7 +37,9 @@ impl DaemonApiService {
         let pools = state.pools.values().filter(|pool| near.is_empty() || near.contains(&pool.id));
         let hosts = pools.map(|pool| pool.node).collect();
 
-        let spec = with_nvram(&self.build_spec(state, vm.clone())?, missing_nvram(vm));
+        // The buses count disks that do not exist yet.
+        let spec =
+            with_nvram(&self.build_spec(state, CreateVm { buses: Vec::new(), ..vm.clone() })?, missing_nvram(vm));
         let placement = scheduling::placement(state, vm.placement.clone())?;
         let guest = VmToPlace { id: None, spec: &spec, placement: &placement };
         let host = VmScheduler::new(state, down_nodes(self.health().await.as_ref())).emptiest_node(guest, &hosts);

@@ -169,7 +169,7 @@ fn bus_to_api(bus: DiskBus) -> pollux_api::DiskBus {
 }
 
 pub(crate) fn boot_order_from_api(devices: &[String]) -> Result<Vec<BootDevice>, ApiError> {
-    devices.iter().map(|device| device.parse().map_err(|refusal| refusal_error(&refusal))).collect()
+    devices.iter().map(|device| device.parse::<BootDevice>().map_err(|error| refusal_error(&error.into()))).collect()
 }
 
 pub(crate) fn nic_view(nic: &Nic) -> NicView {

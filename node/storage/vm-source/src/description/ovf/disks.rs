@@ -97,7 +97,9 @@ impl Ovf<'_> {
     fn disk_of(&self, vm: &mut SourceVm, item: &Item<'_>, medium: &Medium<'_>) -> Result<SourceDisk, DescriptionError> {
         match medium {
             Medium::Declared(declaration) => self.declared_disk(vm, declaration),
-            Medium::File(id) => Ok(SourceDisk { slot: (*id).to_owned(), content: self.file(id)?, ..SourceDisk::default() }),
+            Medium::File(id) => {
+                Ok(SourceDisk { slot: (*id).to_owned(), content: self.file(id)?, ..SourceDisk::default() })
+            }
             Medium::Empty => {
                 let size = bytes("disk capacity", item.get("virtualquantity"), item.get("allocationunits"), 1)?;
                 Ok(SourceDisk { slot: item.get("elementname").to_owned(), size: Some(size), ..SourceDisk::default() })
@@ -118,7 +120,9 @@ impl Ovf<'_> {
         let used: BTreeSet<_> =
             resources.chain(parents).map(id_in).chain(in_use.iter().map(|disk| disk.attribute("diskid"))).collect();
         let has_devices = !vm.disks.is_empty();
-        for declaration in declared.iter().filter(|disk| self.is_only_system && !used.contains(disk.attribute("diskid"))) {
+        for declaration in
+            declared.iter().filter(|disk| self.is_only_system && !used.contains(disk.attribute("diskid")))
+        {
             // Some exporters leave the devices out, as oVirt does for a LUN.
             if !has_devices || is_lun(declaration) {
                 let disk = self.declared_disk(vm, declaration)?;
