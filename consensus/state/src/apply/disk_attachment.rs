@@ -178,13 +178,14 @@ impl LogEntryApplier<'_> {
     }
 
     /// The tags of the teams with which the VM's team shares a volume. The volume keeps them for when it is detached.
-    /// A volume that goes to another team altogether keeps none.
+    /// Only an admin without limits can hand it over to another team altogether.
     fn other_teams_tags(&self, volume: &Volume, vm: VmId) -> BTreeSet<String> {
         let vm = self.state.vms.get(&vm).filter(|_| self.state.level >= EXACT_SCOPES_SINCE);
         let Some(vm) = vm else { return BTreeSet::new() };
         let teams = granting_tags(self.state).filter(|tag| volume.annotations().tags.contains(*tag)).cloned();
         let (common, others): (BTreeSet<_>, _) = teams.partition(|tag| vm.spec.annotations().tags.contains(tag));
-        if common.is_empty() { BTreeSet::new() } else { others }
+        let is_handed_over = common.is_empty() && self.scope_to_enforce().is_none();
+        if is_handed_over { BTreeSet::new() } else { others }
     }
 
     /// Raises the generations of the volumes of `vm` after its owner changed.

@@ -44,7 +44,11 @@ impl ClusterState {
     ) -> QuotaUsage {
         let mut usage = QuotaUsage::default();
         vms.filter(|vm| vm.spec.annotations().tags.contains(tag)).for_each(|vm| usage.add_vm(vm));
-        let has_tag = |volume: &&Volume| self.tags_of(volume).contains(tag) || volume.annotations().tags.contains(tag);
+        let has_tag = |volume: &&Volume| {
+            // A shared volume keeps the tags of other teams while it is attached.
+            let original = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.of));
+            self.tags_of(volume).contains(tag) || original.unwrap_or(volume).annotations().tags.contains(tag)
+        };
         usage.storage_bytes = volumes.filter(has_tag).map(|volume| volume.size).sum();
         usage
     }
@@ -97,7 +101,8 @@ fn check_totals(tag: &str, quota: &Quota, total: QuotaUsage, [old, new]: [QuotaU
     Ok(())
 }
 
-/// Checks the settings that differ from `old`. One that is left at its default takes the cap.
+/// Checks the settings that differ from `old`. One that is left at its default takes the cap. So do those of a new VM,
+/// since a clone or a restore cannot choose them.
 fn cap_vm(tag: &str, quota: &Quota, old: Option<&VmSpec>, spec: &mut VmSpec) -> Result<(), Refusal> {
     let exceeded =
         |what: String| Refusal::QuotaExceeded(format!("the quota of the tag {tag} allows a VM at most {what}"));
@@ -105,6 +110,7 @@ fn cap_vm(tag: &str, quota: &Quota, old: Option<&VmSpec>, spec: &mut VmSpec) -> 
         let value = field(spec.limits());
         let is_unchanged = old.is_some_and(|old| field(old.limits()) == value);
         match (field(quota.vm_limits).filter(|_| !is_unchanged), value) {
+            (Some(cap), Some(value)) if value > cap && old.is_none() => Ok(Some(cap)),
             (Some(cap), Some(value)) if value > cap => Err(exceeded(format!("{cap} {unit}"))),
             (Some(cap), None) if cap < default => Ok(Some(cap)),
             _ => Ok(value),
@@ -121,7 +127,7 @@ fn cap_vm(tag: &str, quota: &Quota, old: Option<&VmSpec>, spec: &mut VmSpec) -> 
     // Higher priorities sort first.
     let is_new_priority = old.is_none_or(|old| old.priority != spec.priority);
     if let Some(highest) = quota.priority.filter(|highest| is_new_priority && spec.priority < *highest) {
-        if spec.priority != VmPlacementPriority::Normal {
+        if old.is_some() && spec.priority != VmPlacementPriority::Normal {
             let name = if highest.is_normal() { "normal" } else { "low" };
             return Err(exceeded(format!("the priority {name}")));
         }

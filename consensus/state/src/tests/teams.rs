@@ -104,6 +104,22 @@ fn a_shared_volume_stays_shared() {
 }
 
 #[test]
+fn an_operator_cannot_take_a_volume_from_its_team() {
+    let mut cluster = with_teams();
+    cluster.accept(
+        N1,
+        AccessCommand::AddUser { name: "ops".into(), role: AccessRole::Operator, key: [9; 32], scope: None },
+    );
+    cluster.accept(N1, tagged_vm("web", &[], None, ""));
+    cluster.tag_volume(DATA, &["shop"]);
+    for command in [attach, detach] {
+        let command = command(cluster.data().generation.0);
+        cluster.propose_as("ops", command).unwrap();
+    }
+    assert_eq!(Vec::from_iter(&cluster.data().annotations().tags), ["shop"]);
+}
+
+#[test]
 fn a_tag_cannot_pass_for_that_of_another_team() {
     let mut cluster = with_teams();
     let scope = Some(scope(&["human-res"], &[]).into());

@@ -254,7 +254,7 @@ fn a_quota_binds_users_but_not_admins() {
     ann.run("volume create data --size 1M --pool n1:fast").success();
     ann.run("volume grow data --size 9M").failed(4, &["shop", "storage", "quota is 8"]);
     ann.run("vm create second --volume data --vcpus 3 --no-start").failed(4, &["4 vCPUs", "quota is 3"]);
-    ann.run("vm create second --volume data --no-start").success();
+    ann.run("vm create second --volume data --no-start --iops 9000").success();
     assert_eq!(cluster.json("vm show second")["limits"]["iops"], 500);
     for flags in ["--memory 1G", "--iops 501", "--cpu-weight 10000", "--priority high"] {
         ann.run(&format!("vm set web {flags}")).failed(4, &["quota"]);

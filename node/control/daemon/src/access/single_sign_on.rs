@@ -23,6 +23,7 @@ use crate::{
 };
 
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+const EMAIL_CLAIM: &str = "email";
 
 /// Threads that wait for the provider. Anybody who reaches the web UI can cause such a call.
 static PROVIDER_CALLS: Semaphore = Semaphore::const_new(8);
@@ -136,7 +137,9 @@ impl DaemonApiService {
         let single_sign_on::SingleSignOn { provider, groups } = self.sign_on_settings()?;
         let claims = call_provider(self.with_secret(provider.clone()).await?, move |provider, settings| {
             let attempt = Attempt { secret: &attempt.to_string(), callback: &callback };
-            provider.finish(attempt, &query, &[&settings.username_claim, &settings.groups_claim])
+            let mut wanted = vec![settings.username_claim.as_str(), &settings.groups_claim];
+            wanted.extend((settings.groups_claim == EMAIL_CLAIM).then_some("email_verified"));
+            provider.finish(attempt, &query, &wanted)
         })
         .await?;
         let text = |claim: &str| {
@@ -149,8 +152,12 @@ impl DaemonApiService {
         let name = text(&provider.username_claim)?;
         let groups = granted_groups(&claims, &provider.groups_claim, &groups).map_err(|reason| {
             let message = format!("{name}{USER_SUFFIX} is in no group that has a role: {reason}");
-            ApiError::new(ErrorCode::PermissionDenied, sanitize(&message))
-                .todo("an admin gives one with `pollux sso grant GROUP --role ROLE`, or checks `pollux sso show`")
+            let todo = match reason {
+                NoGroup::UnverifiedEmail(_) => "verify the address at the provider",
+                NoGroup::NoneSent(_) => "an admin checks the claim and the scopes: `pollux sso show`",
+                NoGroup::OthersSent(_) => "an admin gives one with `pollux sso grant GROUP --role ROLE`",
+            };
+            ApiError::new(ErrorCode::PermissionDenied, sanitize(&message)).todo(todo)
         })?;
         let key = ApiKeySecret::random();
         Ok(ProviderIdentity {
@@ -179,7 +186,10 @@ fn granted_groups(claims: &Claims, claim: &str, grants: &[GroupRole]) -> Result<
     let sent = claims.list(claim);
     let is_unverified =
         |group: &String| claims.unverified_email().is_some_and(|email| email.eq_ignore_ascii_case(group));
-    let granted = grants.iter().map(|grant| grant.group.clone()).filter(|group| sent.contains(&group.as_str()));
+    let is_sent = |group: &String| {
+        sent.iter().any(|sent| sent == group || claim == EMAIL_CLAIM && sent.eq_ignore_ascii_case(group))
+    };
+    let granted = grants.iter().map(|grant| grant.group.clone()).filter(is_sent);
     let (mut unverified, granted): (Vec<_>, Vec<_>) = granted.partition(is_unverified);
     if !granted.is_empty() {
         return Ok(granted);
