@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures::future::join_all;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::blocking;
 use pollux_state::{ClusterState, backup::SecretsId, notifications::Secret};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::{
     api_helpers::reject_on_witness,
@@ -15,23 +16,32 @@ use crate::{
     secret_files,
 };
 
-/// Interval between looks for new secrets. Until another host has one, it depends on the host that stored it.
-const FETCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between attempts after a failure, and between deletions of unused files.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+const SYNCHRONIZE_INTERVAL: Duration = Duration::from_secs(10);
+/// A state that is older may not name all files yet.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The secret of this name, if this host has it.
 pub(crate) async fn local(daemon: &DaemonContext, id: SecretsId) -> Option<Secret> {
     secret_files::read(daemon.dir.secrets(), id).await
 }
 
-/// Stores a new secret on this host, and returns its name.
-pub(crate) async fn store(daemon: &DaemonContext, secret: Secret) -> Result<SecretsId, ApiError> {
+/// Stores a secret that another host has got.
+pub(crate) async fn accept(daemon: &DaemonContext, id: SecretsId, secret: Secret) -> Result<(), ApiError> {
     reject_on_witness(daemon, "store a password or the URL of a webhook")?;
+    secret_files::write(daemon.dir.secrets(), id, secret, "a secret").await
+}
+
+/// Stores a new secret on all hosts that respond, and returns its name. The first alert may be about this host's death.
+pub(crate) async fn store(daemon: &DaemonContext, secret: Secret) -> Result<SecretsId, ApiError> {
     let mut random = [0; 8];
     daemon.minter().fill(&mut random);
     let id = SecretsId(u64::from_le_bytes(random));
-    secret_files::write(daemon.dir.secrets(), id, secret, "a secret").await?;
+    accept(daemon, id, secret.clone()).await?;
+
+    let state = daemon.applied();
+    let others = state.hosts().filter(|host| host.id != daemon.identity.node());
+    // A host that misses this fetches it later.
+    join_all(others.map(|host| rpc_client::query(daemon, host.id, ask::StoreHostSecret(id, secret.clone())))).await;
     Ok(id)
 }
 
@@ -62,29 +72,23 @@ fn needed(state: &ClusterState) -> BTreeSet<SecretsId> {
 
 /// Fetches the secrets that the state names, and deletes the others. Never returns.
 pub(crate) async fn synchronize(daemon: &DaemonContext) {
-    let mut known = BTreeSet::new();
-    let mut next_upkeep = Instant::now();
     loop {
-        sleep(FETCH_INTERVAL).await;
+        sleep(SYNCHRONIZE_INTERVAL).await;
         let state = daemon.applied();
-        let needed = needed(&state);
-        let is_current_host = state.nodes.get(&daemon.identity.node()).is_some_and(|node| !node.witness);
-        if !is_current_host || needed == known && Instant::now() < next_upkeep {
+        if state.nodes.get(&daemon.identity.node()).is_none_or(|node| node.witness) {
             continue;
         }
-        for id in &needed {
-            if let Err(error) = fetch(daemon, *id).await {
-                tracing::debug!(%error, "cannot get a secret");
-            }
-        }
-        // A state that is behind the log may not name all files yet.
-        if daemon.consensus.since_leader_contact().is_some_and(|silence| silence < FETCH_INTERVAL) && needed == known {
+        let needed = needed(&state);
+        if daemon.consensus.since_leader_contact().is_some_and(|silence| silence < LEADER_SILENCE_MAX) {
             let directory = daemon.dir.secrets();
             let paths = needed.iter().map(|id| secret_files::path(&directory, *id)).collect();
             // It fails only at shutdown.
             let _ = blocking(move || secret_files::delete_unused(&directory, &paths)).await;
         }
-        known = needed;
-        next_upkeep = Instant::now() + UPKEEP_INTERVAL;
+        for id in needed {
+            if let Err(error) = fetch(daemon, id).await {
+                tracing::debug!(%error, "cannot get a secret");
+            }
+        }
     }
 }

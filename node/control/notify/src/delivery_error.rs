@@ -14,6 +14,8 @@ pub enum DeliveryError {
     Timeout(Duration),
     #[error("the server responded with status {0}")]
     Status(StatusCode),
+    #[error("the server asks to try again in {} s", .0.as_secs())]
+    RetryAfter(Duration),
     #[error("the server rejected {0}")]
     Recipients(RejectedRecipients),
     #[error("cannot connect: {0}")]
@@ -31,6 +33,13 @@ pub enum DeliveryError {
 }
 
 impl DeliveryError {
+    /// True if the server was reached, and has declined.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Status(_) | Self::RetryAfter(_) | Self::Recipients(_))
+            || matches!(self, Self::Smtp(error) if error.status().is_some())
+    }
+
     /// True if a shorter message might be accepted. Some servers close the connection rather than read a long request.
     #[must_use]
     pub fn may_be_too_long(&self) -> bool {
@@ -43,6 +52,7 @@ impl DeliveryError {
             Self::Smtp(error) => error.status().is_some_and(|code| u16::from(code) == MAIL_TOO_LARGE),
             Self::Http(_) => true,
             Self::Timeout(_)
+            | Self::RetryAfter(_)
             | Self::Recipients(_)
             | Self::Connect(_)
             | Self::Address(_)
@@ -57,6 +67,12 @@ impl DeliveryError {
 pub struct RejectedRecipients(pub(crate) Vec<(lettre::Address, lettre::transport::smtp::Error)>);
 
 impl RejectedRecipients {
+    /// Those that the server may accept later, as with greylisting.
+    #[must_use]
+    pub fn deferred(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, reason)| reason.is_transient()).map(|(address, _)| address.to_string()).collect()
+    }
+
     /// True if all were accepted.
     #[must_use]
     pub fn is_empty(&self) -> bool {

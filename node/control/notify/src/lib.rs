@@ -4,6 +4,7 @@
 //!   address           parses and checks the address of a channel
 //!   problem_tracker   decides when a problem has begun or ended
 //!   outbox            decides when a channel's next message is due
+//!   deferred_mail     retries the recipients that a mail server has deferred
 //!   message           composes messages from events
 //!   payload           puts a message into the form that a webhook expects
 //!   mail, webhook     deliver them
@@ -13,6 +14,7 @@
 //! It must never depend on the daemon or on consensus: the daemon records in the log what was reported and delivered.
 
 pub mod address;
+pub mod deferred_mail;
 mod delivery_error;
 mod mail;
 pub mod message;

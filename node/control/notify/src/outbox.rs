@@ -8,6 +8,7 @@ const GROUP_MS_MAX: u64 = 30_000;
 /// The shortest time between two attempts. It doubles with each failure.
 const INTERVAL_MS: u64 = 10_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
+const HOLD_MS_MAX: u64 = 3_600_000;
 /// The time between the parts of a message that was too long. Chat services allow about one message a second.
 const PART_INTERVAL_MS: u64 = 1_000;
 
@@ -44,6 +45,11 @@ impl Outbox {
         let (_, first, last) = self.pending?;
         let is_complete = now - last >= QUIET_MS || now - first >= GROUP_MS_MAX;
         (now >= self.not_before && is_complete).then(|| items.min(self.items_max.unwrap_or(usize::MAX)))
+    }
+
+    /// Sends nothing for as long as the server has asked, but for an hour at most.
+    pub fn hold(&mut self, wait_ms: u64, now: u64) {
+        self.not_before = self.not_before.max(now + wait_ms.min(HOLD_MS_MAX));
     }
 
     /// Records an attempt with `sent` items.

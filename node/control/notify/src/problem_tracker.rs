@@ -65,7 +65,8 @@ fn by_key(sample: &[Problem], open: &BTreeMap<String, String>) -> BTreeMap<Strin
 /// The object that has the problem. The other subjects are affected by it, and change while the cluster heals.
 fn subject(problem: &Problem) -> Option<&String> {
     let it = &problem.subjects;
-    [&it.pools, &it.nodes, &it.volumes, &it.vms].into_iter().find_map(|names| names.iter().min())
+    let first = || [&it.pools, &it.nodes, &it.volumes, &it.vms].into_iter().find_map(|names| names.iter().min());
+    problem.name.as_ref().or_else(first)
 }
 
 #[cfg(test)]
@@ -101,5 +102,12 @@ mod tests {
         let changes = changes(&[late.clone(), late, all.clone(), all.clone(), all]);
         assert_eq!(changes[1].split(' ').count(), PER_CODE_MAX + 1);
         assert_eq!(changes[2..], ["", "", ""]);
+    }
+
+    #[test]
+    fn two_jobs_that_fail_for_one_vm_are_two_problems() {
+        let failed = |job: &str| Problem::new(ProblemCode::BackupFailed, "", "").vms(["web"]).named(job);
+        let keys = by_key(&[failed("hourly"), failed("nightly")], &BTreeMap::new()).into_keys();
+        assert_eq!(Vec::from_iter(keys), ["backup_failed/hourly", "backup_failed/nightly"]);
     }
 }

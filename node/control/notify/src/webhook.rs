@@ -4,7 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http_body_util::Full;
-use hyper::{Request, body::Bytes, client::conn::http1, header};
+use hyper::{Request, StatusCode, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
@@ -50,11 +50,19 @@ pub(crate) async fn post(url: &str, json: String) -> Result<(), DeliveryError> {
         drop(connection.await);
         std::future::pending().await
     };
-    let status = tokio::select! {
-        response = sender.send_request(request) => response?.status(),
+    let response = tokio::select! {
+        response = sender.send_request(request) => response?,
         never = drive => never,
     };
-    if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let is_busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status);
+    let seconds = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    Err(seconds
+        .filter(|_| is_busy)
+        .map_or(DeliveryError::Status(status), |seconds| DeliveryError::RetryAfter(Duration::from_secs(seconds))))
 }
 
 /// Trusts the host's certificate authorities.

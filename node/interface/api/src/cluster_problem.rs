@@ -11,6 +11,9 @@ pub struct Problem {
     /// All affected objects, even if the description names only the first few.
     #[serde(default)]
     pub subjects: Subjects,
+    /// The backup job, repository or notification channel that has the problem, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// Description, with the affected object. Its wording may change.
     pub what: String,
     /// Remedy.
@@ -147,7 +150,13 @@ impl Problem {
     /// A problem without subjects.
     #[must_use]
     pub fn new(code: ProblemCode, what: impl Into<String>, todo: impl Into<String>) -> Self {
-        Self { code, subjects: Subjects::default(), what: what.into(), todo: todo.into() }
+        Self { code, subjects: Subjects::default(), name: None, what: what.into(), todo: todo.into() }
+    }
+
+    /// Names the backup job, repository or notification channel that has the problem.
+    #[must_use]
+    pub fn named(self, name: impl Into<String>) -> Self {
+        Self { name: Some(name.into()), ..self }
     }
 
     /// Adds affected nodes.

@@ -87,6 +87,9 @@ impl<'a> JobStatus<'a> {
         ]
         .into_iter()
         .flatten()
+        .map(|problem| problem.named(name))
+        .collect::<Vec<_>>()
+        .into_iter()
     }
 }
 
@@ -100,7 +103,7 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
         );
         let todo =
             format!("keep a copy elsewhere (`pollux repo key {name}`), and confirm it: `pollux repo confirm {name}`");
-        found.push(Problem::new(ProblemCode::RecoveryKeyUnconfirmed, what, todo));
+        found.push(Problem::new(ProblemCode::RecoveryKeyUnconfirmed, what, todo).named(name));
     }
     found.extend(state.backups.repositories.values().filter_map(|repository| damage_problem(state, repository)));
     for task in state.backups.tasks.values() {
@@ -154,7 +157,7 @@ fn damage_problem(state: &ClusterState, repository: &BackupRepository) -> Option
     let name = &repository.name;
     let what = format!("repository {name} was found damaged: {}", damage.what);
     let todo = format!("check its storage, and run `pollux repo verify {name} --read 100`");
-    Some(Problem::new(ProblemCode::RepositoryFailed, what, todo))
+    Some(Problem::new(ProblemCode::RepositoryFailed, what, todo).named(name))
 }
 
 fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Problem> {
@@ -166,7 +169,7 @@ fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Proble
     let what = format!("{} has failed: {}", state.describe_backup_task(task), task.failure()?.1);
     let todo =
         format!("fix the cause, and run `pollux repo {verb} {}`", state.backups.repository_name(task.repository));
-    Some(Problem::new(ProblemCode::RepositoryFailed, what, todo))
+    Some(Problem::new(ProblemCode::RepositoryFailed, what, todo).named(state.backups.repository_name(task.repository)))
 }
 
 /// It lasts until the VM's next backup to that repository.

@@ -48,12 +48,17 @@ impl Notifications for DaemonApiService {
         let failed = |message: String| ApiError::new(ErrorCode::NotificationFailed, message).node(node);
         let rejected = self.send(channel, vec![item]).await.map_err(|error| match error {
             SendError::Secret(error) => error,
-            SendError::Delivery(error) => failed(format!("{node} cannot deliver a message to {server}: {error}"))
-                .todo("check that every node can reach that server, and trusts its certificate"),
+            SendError::Delivery(error) => {
+                failed(format!("{node} cannot deliver a message to {server}: {error}")).todo(if error.is_refusal() {
+                    "check the channel's address, login and format"
+                } else {
+                    "check that every node can reach that server, and trusts its certificate"
+                })
+            }
         })?;
         if !rejected.is_empty() {
             return Err(failed(format!("{server} has the message for the other recipients, but rejected {rejected}"))
-                .todo("remove the channel, and add it with the right addresses"));
+                .todo("if an address is wrong, remove the channel and add it again"));
         }
         Ok(view(&state, name, channel))
     }
@@ -82,7 +87,20 @@ impl DaemonApiService {
         channel: &NotifyChannel,
         items: Vec<NotificationItem>,
     ) -> Result<RejectedRecipients, SendError> {
+        self.send_to(channel, None, items).await
+    }
+
+    /// Sends one message; a mail only to these `recipients`, if any are given.
+    pub(super) async fn send_to(
+        &self,
+        channel: &NotifyChannel,
+        recipients: Option<&[String]>,
+        items: Vec<NotificationItem>,
+    ) -> Result<RejectedRecipients, SendError> {
         let mut target = channel.target.clone();
+        if let (NotifyTarget::Mail { to, .. }, Some(recipients)) = (&mut target, recipients) {
+            recipients.clone_into(to);
+        }
         if let Some((id, secret)) = channel.secret.zip(target.secret_mut()) {
             *secret = host_secrets::fetch(&self.0, id).await.map_err(SendError::Secret)?;
         }
@@ -134,8 +152,8 @@ pub(crate) fn problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.notifications.channels.iter().filter_map(|(name, channel)| {
         let what = format!("notification channel {name} cannot deliver: {}", channel.failure.as_ref()?);
         let todo = format!(
-            "fix the cause, and check with `pollux notify test {name}`; the cluster retries within five minutes"
+            "fix the cause, and check with `pollux notify test {name}`; it stays a problem until the next message is delivered"
         );
-        Some(Problem::new(ProblemCode::NotificationFailed, what, todo))
+        Some(Problem::new(ProblemCode::NotificationFailed, what, todo).named(name))
     })
 }

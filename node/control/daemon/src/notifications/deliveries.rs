@@ -8,6 +8,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use pollux_http::Cluster as _;
 use pollux_notify::{
+    DeliveryError,
+    deferred_mail::{DeferredMail, DeferredMessage},
     message,
     outbox::{Attempt, Outbox},
     problem_tracker::ProblemTracker,
@@ -88,13 +90,15 @@ pub(super) async fn deliver(api: &DaemonApiService) {
 async fn serve(api: &DaemonApiService, name: String) -> String {
     let started = Instant::now();
     let mut outbox = Outbox::default();
+    let mut deferred = DeferredMail::default();
     while let Some(state) = state_as_sender(api)
         && let Some(channel) = state.notifications.channels.get(&name)
     {
         if channel.secret.is_none() {
             move_secret(api, &state, &name, channel).await;
         }
-        if let Some((delivered, failure)) = Box::pin(send_due(api, &state, channel, &mut outbox, started)).await
+        if let Some((delivered, failure)) =
+            Box::pin(send_due(api, &state, channel, &mut outbox, &mut deferred, started)).await
             && (delivered, &failure) != (channel.delivered, &channel.failure)
         {
             if let Some(error) = &failure {
@@ -124,9 +128,19 @@ async fn send_due(
     state: &ClusterState,
     channel: &NotifyChannel,
     outbox: &mut Outbox,
+    deferred: &mut DeferredMail,
     started: Instant,
 ) -> Option<(u64, Option<String>)> {
     let now = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    if let Some(mut message) = deferred.take_due(now()) {
+        match Box::pin(api.send_to(channel, Some(&message.recipients), message.items.clone())).await {
+            Ok(rejected) | Err(SendError::Delivery(DeliveryError::Recipients(rejected))) => {
+                message.recipients = rejected.deferred();
+            }
+            Err(error) => tracing::debug!(%error, "cannot deliver a deferred mail"),
+        }
+        deferred.push(message, now());
+    }
     let mut items = message::pending(state, channel.delivered);
     let Some(count) = outbox.due(items.len(), now()) else {
         // Keeps the cursor among the retained events.
@@ -138,16 +152,20 @@ async fn send_due(
     api.health().await?;
 
     let next_event = items.split_off(count).first().and_then(|item| item.event);
-    let result = api.send(channel, items).await;
+    let result = Box::pin(api.send(channel, items.clone())).await;
     let attempt = match &result {
         Ok(_) => Attempt::Delivered,
         Err(SendError::Delivery(error)) if error.may_be_too_long() => Attempt::TooLong,
         Err(_) => Attempt::Failed,
     };
     outbox.record(attempt, count, now());
+    if let Err(SendError::Delivery(DeliveryError::RetryAfter(wait))) = &result {
+        outbox.hold(wait.as_secs().saturating_mul(1_000), now());
+    }
     let failure = |text: String| Some(clip(&text, FAILURE_REASON_MAX));
     match result {
         Ok(rejected) => {
+            deferred.push(DeferredMessage { recipients: rejected.deferred(), items, since: now() }, now());
             let delivered = next_event.map_or(state.last_event, |next| next - 1);
             Some((delivered, failure(format!("the server rejected {rejected}")).filter(|_| !rejected.is_empty())))
         }

@@ -183,6 +183,8 @@ rpcs! {
     RepositorySecrets(id: SecretsId) -> Option<crate::node_backups::RepositorySecrets>, RPC_MS_MAX, Again, Local;
     /// A password or the URL of a webhook, if the node has it.
     HostSecret(id: SecretsId) -> Option<pollux_state::notifications::Secret>, RPC_MS_MAX, Again, Local;
+    /// Gives the node a new one.
+    StoreHostSecret(id: SecretsId, secret: pollux_state::notifications::Secret) -> Result<(), ApiError>, RPC_MS_MAX, Again, Local;
     /// Opens a repository as of this log index.
     CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again, Local;
     /// The same, and finds the hazards of its location there.

@@ -73,8 +73,9 @@ pub(crate) async fn handle_peer_rpc(
     {
         return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may access the data in backups"));
     }
-    if role != PeerMembershipRole::Member && matches!(rpc, RpcRequest::HostSecret(_)) {
-        return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may ask for secrets"));
+    if role != PeerMembershipRole::Member && matches!(rpc, RpcRequest::HostSecret(_) | RpcRequest::StoreHostSecret(..))
+    {
+        return Err(RpcErrorReply::new(rpc_error_codes::ROLE, "only members may exchange secrets"));
     }
     catch_up(daemon, &rpc).await?;
     let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
@@ -165,6 +166,9 @@ async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, Remo
         }
         RpcRequest::RepositorySecrets(id) => json::<ask::RepositorySecrets>(&backups::local_secrets(daemon, id).await),
         RpcRequest::HostSecret(id) => json::<ask::HostSecret>(&crate::host_secrets::local(daemon, id).await),
+        RpcRequest::StoreHostSecret(id, secret) => {
+            json::<ask::StoreHostSecret>(&crate::host_secrets::accept(daemon, id, secret).await)
+        }
         RpcRequest::CheckRepository(id, index) => {
             json::<ask::CheckRepository>(&Box::pin(backups::check_repository(daemon, id, index)).await)
         }

@@ -286,7 +286,7 @@ impl RollingUpgrade<'_> {
             (healthy >= SAMPLES).then_some(())
         };
         self.wait("a healthy cluster", limit, check).await.map_err(|timeout| match last {
-            Some(Problem { code, subjects, what, todo }) => {
+            Some(Problem { code, subjects, what, todo, .. }) => {
                 let todo = format!(
                     "{todo}. To continue despite it, add --accept {}",
                     serde_json::json!(code).as_str().unwrap_or_default()
