@@ -52,7 +52,10 @@ impl PlanChecker {
         kind: &'static dyn Kind,
         prior: &Values,
     ) -> Result<(), Objection> {
-        found(kind.check_destroy(client, name_of(prior), prior).await).map(drop).map_err(classify)
+        let checked = found(kind.check_destroy(client, name_of(prior), prior).await);
+        checked.map(drop).map_err(|error| {
+            if error.kind == ErrorKind::Forbidden { Objection::Warning(error) } else { classify(error) }
+        })
     }
 
     pub(crate) async fn check_update(
@@ -66,7 +69,10 @@ impl PlanChecker {
         let site = kind.site(&filled_in(planned.clone(), prior)).map_err(Objection::Error)?;
         let site = self.with_new_dependencies(site);
         let steps = Box::pin(plan(client, &site, PlanOptions::default())).await.map_err(classify)?;
-        own_step(&site, steps).and_then(|step| step.error).map_or(Ok(()), |error| Err(classify(error)))
+        let Some(error) = own_step(&site, steps).and_then(|step| step.error) else { return Ok(()) };
+        // A volume that somebody has grown cannot shrink, but that must not keep `destroy` from planning.
+        let is_drift = error.kind == ErrorKind::Invalid && !error.subjects.volumes.is_empty();
+        Err(if is_drift { Objection::Warning(error) } else { classify(error) })
     }
 
     pub(crate) async fn check_create(
@@ -105,7 +111,7 @@ impl PlanChecker {
         let site = self.with_new_dependencies(kind.site(planned).map_err(Objection::Error)?);
 
         let (steps, objection): (_, fn(ApiError) -> Objection) = match &replaced {
-            Some(replaced) => (Box::pin(plan_replacement(client, &site, replaced)).await, unless_denied),
+            Some(replaced) => (Box::pin(plan_replacement(client, &site, replaced)).await, Objection::Error),
             None => (Box::pin(plan(client, &site, PlanOptions::default())).await, classify),
         };
         match own_step(&site, steps.map_err(objection)?) {
@@ -134,7 +140,7 @@ fn own_step(site: &Site, steps: Vec<Step>) -> Option<Step> {
     steps.into_iter().find(|step| site.vms.is_empty() || step.kind == ResourceKind::Vm)
 }
 
-/// A plan may be made with a key that can only read.
+/// A plan may be made with a lesser key than its apply.
 fn unless_denied(error: ApiError) -> Objection {
     if error.kind == ErrorKind::Forbidden { Objection::Warning(error) } else { Objection::Error(error) }
 }
@@ -146,9 +152,10 @@ fn classify(error: ApiError) -> Objection {
             error.code,
             ErrorCode::InvalidPath
                 | ErrorCode::AlreadyExists
+                | ErrorCode::HostIncompatible
                 | ErrorCode::InvalidVolumeState
                 | ErrorCode::QuotaExceeded
                 | ErrorCode::OperationInProgress
         );
-    if may_pass { Objection::Warning(error) } else { unless_denied(error) }
+    if may_pass { Objection::Warning(error) } else { Objection::Error(error) }
 }

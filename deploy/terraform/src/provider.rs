@@ -3,9 +3,12 @@
 use std::{env, fs, sync::OnceLock};
 
 use anyhow::{Context as _, Result};
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorKind, UserRole};
 use pollux_http::{DEFAULT_SOCKET, client::ApiClient};
-use pollux_provision::connection::{connect, default_key_file};
+use pollux_provision::{
+    connection::{connect, default_key_file},
+    rights,
+};
 use prost::Message as _;
 use serde::Deserialize;
 
@@ -122,9 +125,9 @@ impl Provider {
 
         let checked = match (&prior, &planned) {
             (Some(prior), Some(planned)) if !replaced_by.is_empty() => {
-                // Terraform goes on to plan the new object.
+                // Terraform goes on to plan the new object, but drops the warnings about that.
                 self.checker.remember(kind, name_of(planned), prior);
-                Ok(())
+                Box::pin(self.checker.check_create(client, kind, planned)).await
             }
             (Some(prior), Some(planned)) if prior != planned => {
                 Box::pin(self.checker.check_update(client, kind, prior, planned)).await
@@ -132,6 +135,16 @@ impl Provider {
             (None, Some(planned)) => Box::pin(self.checker.check_create(client, kind, planned)).await,
             (Some(prior), None) => self.checker.check_destroy(client, kind, prior).await,
             (Some(_), Some(_)) | (None, None) => Ok(()),
+        };
+        let checked = match checked {
+            // A viewer may not even ask for a dry run.
+            Err(Objection::Error(error))
+                if error.kind == ErrorKind::Forbidden
+                    && rights(client).await.is_ok_and(|(role, _)| role == UserRole::Viewer) =>
+            {
+                Err(Objection::Warning(error))
+            }
+            checked => checked,
         };
         let diagnostics = match checked {
             Ok(()) => Vec::new(),

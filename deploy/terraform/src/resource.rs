@@ -1,12 +1,19 @@
 //! The life cycle that all resources share.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::client::ApiClient;
 use pollux_provision::{Action, PlanOptions, Replaced, Site, Step, execute, found, plan};
 use rmpv::Value;
+use tokio::time::{Instant, sleep};
 
 use crate::attributes::{AttributeSpec, Usage, Values, has_unknown, is_empty, refreshed, unknown};
+
+/// Time for another resource to detach a volume, and the interval between looks.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(30);
+const DETACH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A kind of object in the cluster.
 #[async_trait]
@@ -29,6 +36,11 @@ pub(crate) trait Kind: Sync {
 
     /// Adds the results of an update to the values with which the object is read afterwards.
     fn record_update(&self, _steps: &[Step], _values: &mut Values) {}
+
+    /// Completes a new object that replaces one of the same name.
+    async fn after_create(&self, _client: &ApiClient, _name: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
 
     /// Checks that the object can be destroyed, and returns what would be gone.
     async fn check_destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<Replaced, ApiError>;
@@ -121,7 +133,10 @@ impl dyn Kind {
             return Err(self.already_exists(&name).into());
         }
         first_error(&steps)?;
-        let executed = self.execute(client, &planned, &mut steps).await;
+        let mut executed = self.execute(client, &planned, &mut steps).await;
+        if executed.is_ok() {
+            executed = self.after_create(client, &name).await;
+        }
         let mut actual = self.read(client, &name, &planned).await;
         if let (Ok(()), Ok(created)) = (&executed, &actual) {
             // A template has settings that a request cannot turn off. If this fails, the next plan shows them.
@@ -148,6 +163,14 @@ impl dyn Kind {
     pub(crate) async fn update(&self, client: &ApiClient, prior: &Values, planned: Values) -> Result<Values, ApiError> {
         let mut known = filled_in(planned.clone(), prior);
         let mut steps = self.steps(client, &known).await?;
+        // Terraform does not order the updates of two VMs between which a volume moves.
+        let deadline = Instant::now() + DETACH_TIMEOUT;
+        while first_error(&steps).is_err_and(|error| error.code == ErrorCode::InvalidVolumeState)
+            && Instant::now() < deadline
+        {
+            sleep(DETACH_INTERVAL).await;
+            steps = self.steps(client, &known).await?;
+        }
         self.execute(client, &known, &mut steps).await?;
         self.record_update(&steps, &mut known);
         Ok(filled_in(planned, &self.read(client, name_of(&known), &known).await?))

@@ -91,7 +91,7 @@ impl Kind for Vm {
         ];
         vec![
             AttributeSpec("id", Text, Usage::Computed, "Its name."),
-            AttributeSpec("name", Text, Usage::Identity, "Its name."),
+            AttributeSpec("name", Text, Usage::Identity, "Its name. A change replaces the VM and its own disks."),
             AttributeSpec("image", Text, Usage::AtCreation, "The image that it is created from."),
             AttributeSpec("ssh_keys", TextList, Usage::AtCreation, "Public keys for cloud-init."),
             AttributeSpec("user_data", Text, Usage::AtCreation, "User data for cloud-init."),
@@ -144,7 +144,7 @@ impl Kind for Vm {
                 "force_stop",
                 Bool,
                 Usage::Optional,
-                "Cut its power when it is destroyed, instead of shutting the guest down.",
+                "Cut its power when it is destroyed, instead of shutting the guest down. Apply it before that.",
             ),
             AttributeSpec("host", Text, Usage::Computed, "The host on which it is now."),
             AttributeSpec("mac_addresses", TextList, Usage::Computed, "The MAC addresses of its NICs."),

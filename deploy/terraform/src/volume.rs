@@ -1,9 +1,12 @@
 //! `pollux_volume`.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
-use pollux_api::ApiError;
+use parking_lot::Mutex;
+use pollux_api::{ApiError, AttachVolume};
 use pollux_http::client::ApiClient;
-use pollux_provision::{Replaced, Site, VolumeResource, check_deletable, delete_volume};
+use pollux_provision::{Replaced, Site, VolumeResource, check_deletable, delete_volume, found};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -17,6 +20,10 @@ use crate::{
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
+
+/// The VMs from which this run has detached volumes to destroy them. A replacement of the same name does not change the
+/// VM's configuration, so Terraform would not attach it.
+static DETACHED_FROM: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
 pub(crate) struct Volume;
 
@@ -36,7 +43,7 @@ impl Kind for Volume {
     fn attributes(&self) -> Vec<AttributeSpec> {
         vec![
             AttributeSpec("id", Text, Usage::Computed, "Its name."),
-            AttributeSpec("name", Text, Usage::Identity, "Its name."),
+            AttributeSpec("name", Text, Usage::Identity, "Its name. A change replaces it with an empty volume."),
             AttributeSpec("size_gib", Number, Usage::Required, "Its size. It can only grow."),
             // Self-healing moves replicas, and an edit of this list must not destroy the data.
             AttributeSpec(
@@ -62,6 +69,11 @@ impl Kind for Volume {
         )
     }
 
+    async fn after_create(&self, client: &ApiClient, name: &str) -> Result<(), ApiError> {
+        let Some(vm) = DETACHED_FROM.lock().remove(name) else { return Ok(()) };
+        found(client.attach_volume(name, &AttachVolume { vm, boot: false }).await).map(drop)
+    }
+
     async fn check_destroy(&self, client: &ApiClient, name: &str, _: &Values) -> Result<Replaced, ApiError> {
         check_deletable(client, &[name.to_owned()]).await?;
         Ok(Replaced::Volume(name.to_owned()))
@@ -69,6 +81,8 @@ impl Kind for Volume {
 
     async fn destroy(&self, client: &ApiClient, name: &str, prior: &Values) -> Result<(), ApiError> {
         self.check_destroy(client, name, prior).await?;
+        let vm = client.volume(name).await?.vm;
+        DETACHED_FROM.lock().extend(vm.map(|vm| (name.to_owned(), vm)));
         // Terraform destroys a volume before it updates the VM that no longer lists it.
         delete_volume(client, name, true).await
     }

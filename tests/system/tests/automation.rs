@@ -180,7 +180,9 @@ fn opentofu_destroys_no_vm_that_it_could_not_create_again() {
     place.succeed(&apply);
     assert_eq!(web_id(), first);
 
-    edit(r#"s/pollux_image.base.name/"bsae"/"#);
+    edit(r#"s/running .*/running = true/; s/br0/nobr/; s/#cloud-config/&\\n# other/"#);
+    refused("no bridge nobr");
+    edit(r#"s/running .*/running = false/; s/nobr/br0/; s/pollux_image.base.name/"bsae"/"#);
     refused("no image called bsae");
     edit(r#"s/"bsae"/pollux_image.base.name/; s/#cloud-config/&\\n# second/"#);
     place.succeed("pollux snapshot create web before");
@@ -189,4 +191,9 @@ fn opentofu_destroys_no_vm_that_it_could_not_create_again() {
     place.succeed("pollux snapshot delete web before --yes");
     place.succeed(&apply);
     assert!(web_id() != first && place.json("vm show web")["tpm"] == "web-tpm");
+
+    edit("s/${pollux_volume.data.serial}//");
+    place.succeed(&apply);
+    place.succeed(&format!("{apply} -replace=pollux_volume.data"));
+    assert_eq!(place.json("volume show data")["vm"], "web");
 }

@@ -52,7 +52,7 @@ def toml(value: Any) -> str:
         return "{" + ", ".join(f"{toml(key)} = {toml(with_type(key, item))}" for key, item in given) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(toml, value)) + "]"
-    return json.dumps(value, ensure_ascii=False)
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def apply(module: AnsibleModule, pollux: Pollux, kind: str, settings: dict[str, Any]) -> dict[str, Any]:

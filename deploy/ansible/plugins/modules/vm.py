@@ -106,7 +106,7 @@ restart_required:
   type: bool
 """
 
-from ..module_utils.cli import CONFLICT, PolluxError
+from ..module_utils.cli import CONFLICT, Pollux, PolluxError
 from ..module_utils.module import apply, delete, run_module
 
 OPTIONS = {
@@ -133,6 +133,14 @@ OPTIONS = {
 SAME_IN_FILE = "memory vcpus disk_size volumes firmware protect tags notes node pools ssh_keys user_data ip".split()
 
 
+def refuse_snapshots(pollux: Pollux, vm: dict) -> None:
+    """A snapshot keeps its volume from being deleted, so the VM must not be stopped for that."""
+    volumes = {disk["volume"] for disk in vm["disks"]}
+    for snapshot in pollux.run("snapshot", "list"):
+        if any(member["of"] in volumes for member in snapshot["volumes"]):
+            raise PolluxError(f"VM {vm['name']} has the snapshot {snapshot['name']}; delete that first", CONFLICT)
+
+
 def work(module, pollux):
     given = module.params
     flags = ["--volumes"] if given["delete_volumes"] else []
@@ -146,6 +154,8 @@ def work(module, pollux):
     vm = pollux.find("vm", given["name"])
     must_stop = given["state"] == "absent" or given["state"] == "stopped" and given["force"]
     stops = must_stop and vm is not None and vm["phase"] != "stopped"
+    if stops and given["state"] == "absent" and given["delete_volumes"]:
+        refuse_snapshots(pollux, vm)
     if stops and not module.check_mode:
         pollux.run("vm", "stop", *(["--force"] if given["force"] else []), "--", given["name"])
     if given["state"] == "absent":

@@ -17,7 +17,7 @@ options:
     choices: ["present", "absent"]
     default: "present"
   size:
-    description: Its size, such as C(100G). It can only grow.
+    description: Its size, such as C(100G). It can only grow. Required with C(state=present).
     type: "str"
   pools:
     description: The pools in which it is created, as C(NODE:POOL). By default the cluster chooses.

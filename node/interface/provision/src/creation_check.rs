@@ -101,7 +101,7 @@ async fn dry_run(
         return client.plan_vm(&PlanVm { vm, new_disk, pools: Vec::new(), installer: false }).await;
     };
     if let Some(image) = inventory.images.get(image_name) {
-        return client.plan_vm_from_image(image_name, &resource.to_clone(vm, image)).await;
+        return check_startable(client.plan_vm_from_image(image_name, &resource.to_clone(vm, image)).await?);
     }
     if !site.images.contains_key(image_name) {
         let error = ApiError::new(ErrorCode::ImageNotFound, format!("there is no image called {image_name}"));
@@ -110,7 +110,18 @@ async fn dry_run(
     resource.cloud_init.iter().try_for_each(|settings| check_cloud_init(settings, vm.nics.len()))?;
     vm.buses.clear();
     vm.boot_order.clear();
-    client.plan_vm(&PlanVm { vm, new_disk: true, pools: resource.pools.clone(), installer: false }).await
+    let request = PlanVm { vm, new_disk: true, pools: resource.pools.clone(), installer: false };
+    check_startable(client.plan_vm(&request).await?)
+}
+
+/// The cluster clones no image for a VM that would have to wait for a bridge or a file.
+fn check_startable(plan: VmPlan) -> Result<VmPlan, ApiError> {
+    let Some(blocker) = plan.waits_for.iter().find(|blocker| ["network", "files"].contains(&blocker.about.as_str()))
+    else {
+        return Ok(plan);
+    };
+    let message = format!("VM {} cannot run on {}: {}", plan.spec.name, plan.node, blocker.what);
+    Err(ApiError::new(ErrorCode::HostIncompatible, message).node(plan.node).todo("correct that, or create it stopped"))
 }
 
 fn check_cloud_init(settings: &CloudInit, nics: usize) -> Result<(), ApiError> {
@@ -154,6 +165,10 @@ async fn check_replacement(
     let plan = match dry_run(client, site, inventory, resource, (vm, lacks_disks)).await {
         // The dry run counts both VMs.
         Err(error) if error.code == ErrorCode::QuotaExceeded && is_no_larger => None,
+        Err(error) if error.code == ErrorCode::QuotaExceeded => {
+            let message = format!("with both the old and the larger new VM, {}", error.message);
+            return Err(ApiError { message, ..error }.todo("destroy the old VM first, or have the quota raised"));
+        }
         planned => planned.map(Some).map_err(|error| ApiError {
             message: error.message.replace(&stand_in, &name),
             todo: error.todo.replace(&stand_in, &name),

@@ -37,7 +37,11 @@ pub async fn execute(client: &ApiClient, site: &Site, steps: &mut [Step], report
     let phase = |step: &Step| match step.action {
         Action::Delete => (1, 3 - step.kind as u8, 0),
         Action::Create => (0, step.kind as u8, u8::from(has_rules(step))),
-        Action::Update => (0, step.kind as u8, 2),
+        // A volume may go from one VM to another.
+        Action::Update if step.requests.iter().any(|request| matches!(request, Request::Detach(_))) => {
+            (0, step.kind as u8, 2)
+        }
+        Action::Update => (0, step.kind as u8, 3),
     };
     steps.sort_by_key(phase);
     let mut incomplete = Vec::new();

@@ -32,6 +32,14 @@ impl ImageSource {
         Ok(Self { location: location.to_owned(), described: source.is_described.then_some(source.vm), disk })
     }
 
+    /// Checks the format of the disk, unless it would have to be unpacked for that.
+    pub(crate) async fn check(self) -> Result<(), ApiError> {
+        if self.disk.is_compressed {
+            return Ok(());
+        }
+        Box::pin(self.disk.open()).await.map(drop).map_err(source_error)
+    }
+
     /// `image` with the firmware that the file describes.
     #[must_use]
     pub fn with_firmware(&self, image: AddImage) -> AddImage {

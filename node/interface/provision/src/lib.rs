@@ -21,7 +21,7 @@ mod wanted_vm;
 pub use creation_check::ReplacedVm;
 pub use execute::{check_deletable, delete_vm, delete_volume, execute, set_power};
 pub use image_source::ImageSource;
-pub use inventory::found;
+pub use inventory::{found, rights};
 pub use plan::{PlanOptions, Replaced, plan, plan_replacement};
 pub use resources::{ImageResource, Site, VmResource, VolumeResource};
 pub use step::{Action, ResourceKind, Step};

@@ -10,7 +10,7 @@ use pollux_state::own_volumes::is_named_after;
 use crate::{
     creation_check::{ReplacedVm, check_new_name, check_new_volume, check_pools},
     image_source::ImageSource,
-    inventory::Inventory,
+    inventory::{Inventory, found},
     resources::{ImageResource, Site},
     step::{Action, Request, ResourceKind, Step, check_admin, check_owner},
     vm_plan::plan_vm,
@@ -89,12 +89,16 @@ pub async fn plan_replacement(client: &ApiClient, site: &Site, replaced: &Replac
     match replaced {
         Replaced::Image(name) => {
             inventory.images.remove(name);
-            // A deleted image cannot be undeleted, so its successor must be more than a file that exists.
-            for image in site.images.values() {
-                ImageSource::find(&image.file, false).await?;
+            // A deleted image cannot be undeleted, so even a remote successor is checked.
+            for image in site.images.values().filter(|image| image.file.contains("://")) {
+                ImageSource::find(&image.file, false).await?.check().await?;
             }
         }
-        Replaced::Volume(name) => drop(inventory.volumes.remove(name)),
+        Replaced::Volume(name) => {
+            let freed = found(client.volume(name).await)?.map_or(0, |volume| volume.size_bytes);
+            inventory.free_storage_bytes = inventory.free_storage_bytes.map(|free| free.saturating_add(freed));
+            inventory.volumes.remove(name);
+        }
         Replaced::Vm(old) => {
             inventory.vms.remove(&old.vm.name);
             replaced_vm = Some(&**old);
@@ -117,9 +121,12 @@ async fn plan_objects(
         };
         steps.extend(Step::new(ResourceKind::Image, name, action).unless_empty(planned));
     }
+    let mut new_bytes = 0_u64;
     for (name, volume) in &site.volumes {
         let Some(existing) = inventory.volumes.get(name) else {
-            let planned = check_new_volume(client, name, volume).await;
+            new_bytes = new_bytes.saturating_add(volume.size_bytes);
+            let planned =
+                check_new_volume(client, name, volume).await.and(inventory.check_storage_quota(name, new_bytes));
             steps.extend(Step::new(ResourceKind::Volume, name, Action::Create).unless_empty(planned));
             continue;
         };
@@ -139,6 +146,7 @@ async fn check_new_image(client: &ApiClient, name: &str, image: &ImageResource) 
     if !file.contains("://") {
         std::fs::metadata(file)
             .map_err(|error| ApiError::new(ErrorCode::InvalidPath, format!("{file} cannot be opened: {error}")))?;
+        ImageSource::find(file, false).await?.check().await?;
     }
     check_pools(client, &image.pools).await
 }

@@ -125,7 +125,17 @@ impl VmUpdate<'_> {
         let is_complete = checked == wanted;
         let request =
             |spec, dry_run| ApplyVm { spec: Some(spec), set: None, revision: Some(revision.clone()), dry_run };
-        let plan = self.client.apply_vm(&self.view.name, &request(checked, true)).await?;
+        let plan = match self.client.apply_vm(&self.view.name, &request(checked, true)).await {
+            // The cluster checks this last, and the VM will be off by then.
+            Err(error) if error.code == ErrorCode::InvalidVmState && step.requests.contains(&Request::Power(false)) => {
+                step.compare("firmware", &current.firmware(), &wanted.firmware());
+                step.compare("secure_boot", &current.has_secure_boot(), &wanted.has_secure_boot());
+                step.compare("tpm", &current.has_tpm(), &wanted.has_tpm());
+                step.requests.push(Request::Apply(Box::new(request(wanted, false))));
+                return Ok(());
+            }
+            plan => plan?,
+        };
         if plan.changes.is_empty() && is_complete {
             return Ok(());
         }

@@ -130,7 +130,7 @@ fn a_plan_that_passes_is_applied_and_settles() {
         let before = VMS.map(|name| ids("vm", name));
         let (code, plan) = place.run(&format!("{tofu} plan -out=plan"));
         let context = format!("seed {seed}, round {round}:\n{}\n{plan}", next.text());
-        if code != 0 {
+        if code != 0 || plan.contains("this change may fail") {
             assert!(!plan.contains("Provider produced"), "{context}");
             *outcomes.entry("refused").or_default() += 1;
             continue;
