@@ -286,6 +286,7 @@ fn a_job_can_protect_its_backups_from_a_teams_admin() {
     let delete = format!("backup delete web --id {} --yes", cluster.json("backup list")[0]["id"].as_str().unwrap());
 
     ann.run(&delete).failed(DENIED, &["nightly"]);
+    assert!(cluster.run("backup job list").success().out.contains("(protected)"));
     cluster.run("backup job set nightly --protect-backups=no").success();
     ann.run(&delete).success();
 }

@@ -157,7 +157,7 @@ fn job_table(all: &[BackupJobView]) -> String {
             vms,
             it.repository.clone(),
             pollux_display::backup::job_schedule(it),
-            it.keep.clone(),
+            if it.protect_backups { format!("{} (protected)", it.keep) } else { it.keep.clone() },
             next,
             last,
             state,
