@@ -116,6 +116,9 @@ impl PlanChecker {
         };
         match own_step(&site, steps.map_err(objection)?) {
             Some(Step { action: Action::Create, error, .. }) => error.map_or(Ok(()), |error| Err(objection(error))),
+            _ if replaced.is_some() => Err(objection(kind.already_exists(name).todo(
+                "choose another name; if a list under `count` has shifted, use `for_each` and `moved` blocks instead",
+            ))),
             _ => Err(objection(kind.already_exists(name))),
         }
     }

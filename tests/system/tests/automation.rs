@@ -110,6 +110,11 @@ fn ansible_manages_vms_and_lists_them() {
 
     place.succeed(DRIFT);
     assert_eq!((changed("--check create.yml"), changed("create.yml"), changed("create.yml")), (1, 1, 0));
+
+    place.succeed("pollux snapshot create --volume data partial");
+    let output = ansible("ansible localhost -m pollux.cluster.snapshot -a 'vm=web name=partial' 2>&1");
+    assert!(output.contains("snapshot partial lacks web"), "{output}");
+    place.succeed("pollux snapshot delete --volume data partial --yes");
     place.assert_as_declared();
     assert_eq!((changed("destroy.yml"), changed("destroy.yml")), (4, 0));
     place.assert_empty();

@@ -3,7 +3,7 @@
 DOCUMENTATION = r"""
 module: snapshot
 short_description: Take, delete or roll back to a snapshot
-description: A snapshot that exists is not taken again.
+description: A snapshot that exists is not taken again. The task warns if it lacks one of the VM's disks.
 author: The Pollux project
 extends_documentation_fragment: pollux.cluster.connection
 options:
@@ -50,6 +50,16 @@ def work(module, pollux):
     found = next(filter(is_it, pollux.run("snapshot", "list")), None)
     if state == "present" and found and not found["usable"]:
         module.fail_json(msg=f"snapshot {name} is unfinished; delete it first")
+    if state == "present" and found and vm:
+        covered = {part["of"] for part in found["volumes"]}
+        missing = [
+            disk["volume"] for disk in pollux.run("vm", "show", "--", vm)["disks"] if disk["volume"] not in covered
+        ]
+        if missing:
+            module.warn(
+                f"snapshot {name} lacks {', '.join(missing)}, so VM {vm} cannot be rolled back to it; "
+                "delete it or choose another name"
+            )
     if state == "rolled_back" and not found:
         module.fail_json(msg=f"{vm or volume} has no snapshot {name}")
     verb, changed = {
