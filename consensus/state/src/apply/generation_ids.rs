@@ -13,7 +13,9 @@ use crate::{
 impl Vm {
     /// The VM starts with the proposal `start`: gives it a generation ID unless it has a valid one.
     pub(super) fn assign_generation_id(&mut self, start: OpId) {
-        let boot_volume = self.spec.data_disks().next().map(|disk| disk.volume);
+        // A VM with a kernel has no boot disk, but usually has its system on the first one.
+        let first_disk = self.spec.data_disks().next().map(|disk| disk.volume);
+        let boot_volume = self.spec.boot_disk().or(first_disk);
         // Reversed, so that it differs from the UUID that a first start assigns.
         let mut random = start;
         random.0.reverse();

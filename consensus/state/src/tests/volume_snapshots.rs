@@ -1,6 +1,7 @@
 //! Snapshots, clones and rollbacks; pool adoption.
 
 use super::*;
+use crate::disk_layout::{BootDevice, DiskLayoutChange};
 
 const MONDAY: VolumeId = VolumeId(2);
 
@@ -200,6 +201,19 @@ fn a_rollback_changes_the_generation_id_and_a_restart_does_not() {
     cluster.accept(N1, change_web(VmSpecChange { vmgenid: Some(true), ..VmSpecChange::default() }));
     let first = start(&mut cluster);
     assert_eq!(start(&mut cluster), first);
+
+    // A boot order that names another disk gives it another boot volume.
+    let second = cluster.add_volume("second", &[P1, P2]);
+    let change = VmSpecChange {
+        kernel: Some("".into()),
+        initrd: Some("".into()),
+        append: Some("".into()),
+        disks: Some([DATA, second].map(AttachedDisk::data).into()),
+        disk_layout: DiskLayoutChange { buses: None, boot_order: Some(vec![BootDevice::Disk(1)]) }.boxed(),
+        ..VmSpecChange::default()
+    };
+    cluster.accept(N1, change_web(change));
+    assert_ne!(start(&mut cluster).guid, first.guid);
 
     cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
     assert_eq!(cluster.web().generation_id, None);
