@@ -276,12 +276,17 @@ fn each_disk_keeps_its_bus() {
     cluster.run("vm set web --bus sata,sata,sata").failed(2, &["3 buses", "2 disks"]);
     cluster.run("vm set web --boot-order cdrom,disk2").success();
     cluster.run("image add golden --vm web --yes").success();
-    // A host name adds the cloud-init disk.
-    cluster.run("vm create clone --from golden --hostname clone --no-start").success();
+    cluster.run("vm create clone --from golden --no-start").success();
+    // The second disk has the size of a cloud-init disk, and the third is one.
     assert_eq!(disks_with("clone", "sata"), [false, true, false]);
     assert_eq!(disks_with("clone", "boot"), [false, true, false]);
 
     cluster.run("vm set clone --sata-disks 1 --boot-order default").success();
     assert_eq!(disks_with("clone", "sata"), [true, false, false]);
     assert_eq!(disks_with("clone", "boot"), [true, false, false]);
+
+    // The next template leaves the old cloud-init disk behind.
+    cluster.run("image add second --vm clone --yes").success();
+    cluster.run("vm create last --from second --no-cloud-init --no-start").success();
+    assert_eq!(disks_with("last", "sata"), [true, false]);
 }

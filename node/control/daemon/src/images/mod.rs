@@ -7,12 +7,13 @@ use pollux_api::{
     AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, ImportExportJobView, ImportImage,
     ImportMachine, UserRole, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
 };
+use pollux_cloud_init::cidata;
 use pollux_http::{Images, caller};
 use pollux_state::{
     ClusterState, Command, ImageCommand, VolumeCommand,
-    id::VmId,
+    id::{VmId, VolumeId},
     image::{Image, ImageUefi},
-    vm::{AttachedDisk, DiskRole},
+    vm::{AttachedDisk, DiskRole, Vm},
 };
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
     name_lookup::{find_vm, not_found},
     storage::{find_volume, transfers::TransferRequest},
     vms::{
-        clone_identity::seed_candidates,
+        clone_identity::{read_seed, seed_candidates},
         spec_conversions::{annotations_from_api, settings_to_api},
     },
 };
@@ -46,9 +47,9 @@ impl Images for DaemonApiService {
             (None, Some(vm)) => {
                 caller::require_role(UserRole::Admin, "turn a VM into a template")?;
                 let vm = find_vm(&state, vm)?;
-                let (boot, seeds) = (vm.spec.data_disks().next(), seed_candidates(&state, &vm.spec));
+                let seeds = Box::pin(self.cloud_init_disks(&state, vm)).await?;
                 let is_part = |disk: &&AttachedDisk| match disk.role {
-                    DiskRole::Data => Some(*disk) == boot || !seeds.contains(&disk.volume),
+                    DiskRole::Data => !seeds.contains(&disk.volume),
                     DiskRole::Firmware => true,
                     DiskRole::Iso(_) | DiskRole::Tpm => false,
                 };
@@ -102,8 +103,34 @@ impl Images for DaemonApiService {
 }
 
 impl DaemonApiService {
+    /// The disks of a stopped VM that hold a cloud-init configuration. A data disk may have the same size.
+    async fn cloud_init_disks(&self, state: &ClusterState, vm: &Vm) -> Result<Vec<VolumeId>, ApiError> {
+        let candidates = seed_candidates(state, &vm.spec);
+        // A VM that runs is refused later, with its own reason.
+        if candidates.is_empty() || vm.phase.owner().is_some() {
+            return Ok(Vec::new());
+        }
+        crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
+        let mut held = Box::pin(crate::snapshots::hold(self.worker()?, &candidates)).await?;
+        let mut contents = Vec::new();
+        for volume in &mut held {
+            contents.push(read_seed(volume.disk()).await);
+        }
+        crate::snapshots::release(held).await;
+
+        let mut seeds = Vec::new();
+        for (id, content) in candidates.into_iter().zip(contents) {
+            let content = content.map_err(|_| {
+                let message = format!("cannot read the disks of VM {}", vm.spec.name);
+                ApiError::new(ErrorCode::StorageFailed, message).vm(&vm.spec.name).todo("see `pollux volume list`")
+            })?;
+            seeds.extend(cidata::read_file(&content, "meta-data").map(|_| id));
+        }
+        Ok(seeds)
+    }
+
     /// Replicas may differ after a crash until the volume is opened, but each pool clones its own.
-    async fn resync_replicas(&self, volumes: &[pollux_state::id::VolumeId]) -> Result<(), ApiError> {
+    async fn resync_replicas(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
         crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
         let storage = self.worker()?;
         let held = Box::pin(crate::snapshots::hold(storage, volumes)).await?;

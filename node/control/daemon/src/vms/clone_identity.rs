@@ -99,18 +99,7 @@ impl CloneIdentity {
     }
 
     async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, CloudInitRewriteError> {
-        let bytes = u32::try_from(DISK_BYTES)?;
-        let read = perform(disk, DiskOp::Read { offset: 0, bytes }).await;
-        let DiskOpOutput::Read(pieces) = read? else {
-            return Err(CloudInitRewriteError::UnexpectedOutcome);
-        };
-        let mut content = Vec::with_capacity(DISK_BYTES);
-        for piece in pieces {
-            match piece {
-                ReadSegment::Data(data) => content.extend_from_slice(&data),
-                ReadSegment::Zeroes(bytes) => content.resize(content.len() + bytes as usize, 0),
-            }
-        }
+        let content = read_seed(disk).await?;
         let written = self.rewrite_seed(&content)?;
         let Some((content, left_out)) = written else { return Ok(None) };
         let write = DiskOp::Write { offset: 0, data: Bytes::from(content), durable: true };
@@ -145,6 +134,23 @@ impl CloneIdentity {
         let files: Vec<(&str, &str)> = files.iter().map(|(name, text)| (*name, text.as_str())).collect();
         cidata::build_image(&files).map(|disk| Some((disk, left_out)))
     }
+}
+
+/// The content of a disk that has the size of a seed disk.
+pub(crate) async fn read_seed(disk: &mut pollux_volume::Volume) -> Result<Vec<u8>, CloudInitRewriteError> {
+    let bytes = u32::try_from(DISK_BYTES)?;
+    let read = perform(disk, DiskOp::Read { offset: 0, bytes }).await;
+    let DiskOpOutput::Read(pieces) = read? else {
+        return Err(CloudInitRewriteError::UnexpectedOutcome);
+    };
+    let mut content = Vec::with_capacity(DISK_BYTES);
+    for piece in pieces {
+        match piece {
+            ReadSegment::Data(data) => content.extend_from_slice(&data),
+            ReadSegment::Zeroes(bytes) => content.resize(content.len() + bytes as usize, 0),
+        }
+    }
+    Ok(content)
 }
 
 /// The VM's disks that have the size of a seed disk.
