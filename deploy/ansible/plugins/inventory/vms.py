@@ -7,8 +7,8 @@ description:
   - Its C(ansible_host) is the first address that its guest agent reports, and its variable C(pollux_vm) is the output of
     C(pollux vm show --output json).
   - A VM that is named like C(localhost), a node or one of these groups is listed as C(vm_NAME).
-  - A group has C(_) for each other sign in its tag. If two tags would then share a group, a tag with other signs than
-    C(-) gets their ASCII codes instead, as in C(tag_human_2e_res) for C(human.res).
+  - A group has C(_) for each punctuation mark in its tag. If two tags would then share a group, a tag with other marks
+    than C(-) gets their ASCII codes instead, as in C(tag_human_2e_res) for C(human.res).
 author: The Pollux project
 extends_documentation_fragment: [pollux.cluster.connection, constructed]
 options:
