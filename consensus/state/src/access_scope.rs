@@ -57,7 +57,8 @@ impl AccessScope {
         let has = |vlan: u16| on_bridge().any(|it| it.vlans.ranges().any(|range| range.contains(&vlan)));
         // A trunk without a VLAN drops frames without a tag.
         let drops_untagged = !nic.trunk.is_empty() && is_exact;
-        let has_native = nic.vlan.map_or_else(|| drops_untagged || on_bridge().any(|it| it.vlans.is_empty()), has);
+        let has_native =
+            nic.vlan.map_or_else(|| drops_untagged || on_bridge().any(|network| network.vlans.is_empty()), has);
         self.networks.is_empty() || has_native && nic.trunk.ranges().flatten().all(has)
     }
 

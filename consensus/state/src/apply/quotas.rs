@@ -68,7 +68,8 @@ pub(super) fn enforce_quotas(before: &ClusterState, after: &mut ClusterState) ->
             let vms = changed_vms.iter().filter_map(|versions| versions[side].as_ref());
             state.usage_of(tag, vms, changed_volumes.iter().filter_map(|versions| versions[side].as_ref()))
         };
-        let (old, new) = (changed_usage(before, 0), changed_usage(after, 1));
+        let old = changed_usage(before, 0);
+        let new = changed_usage(after, 1);
         if new.exceeds(&old) {
             check_totals(tag, quota, after.quota_usage(tag), [old, new])?;
         }
@@ -77,7 +78,8 @@ pub(super) fn enforce_quotas(before: &ClusterState, after: &mut ClusterState) ->
             let Some(vm) = after.vms.get_mut(&new.id) else { continue };
             cap_vm(tag, quota, old.as_ref().map(|old| &old.spec), &mut vm.spec)?;
             if let Some(next) = &mut vm.next {
-                (next.limits, next.priority) = (vm.spec.limits.clone(), vm.spec.priority);
+                next.limits.clone_from(&vm.spec.limits);
+                next.priority = vm.spec.priority;
             }
         }
     }

@@ -44,7 +44,7 @@ impl LogEntryApplier<'_> {
         let current = access.single_sign_on.as_ref().filter(|it| it.provider.issuer == identity.issuer);
         let level = self.state.level;
         let Some(Rights { role, scope, grants }) =
-            current.and_then(|it| it.rights_of(&identity.groups, level >= EXACT_SCOPES_SINCE))
+            current.and_then(|settings| settings.rights_of(&identity.groups, level >= EXACT_SCOPES_SINCE))
         else {
             let why = format!(
                 "{name} is in no group that has a role; an admin gives one with `pollux sso grant GROUP --role ROLE`"

@@ -50,7 +50,8 @@ fn teams_leave_operations_to_each_other_and_to_the_cluster() {
         cluster.tag_volume(volume, &[team]);
         let volume = &cluster.state.volumes[&volume];
         let from = *volume.replicas.keys().next().unwrap();
-        let (volume, version) = (volume.id, volume.version);
+        let version = volume.version;
+        let volume = volume.id;
         VolumeCommand::BeginVolumeMove { volume, from, pool: P3, keep_ms: 600_000, version, bandwidth: None }
     };
     let mut moves_of = |team: &str| {

@@ -69,7 +69,8 @@ impl VmResource {
             let merged = serde_json::from_value::<VmSpecFile>(merged.into());
             let mut vm: CreateVm = merged.map_err(|error| ApiError::internal(error.to_string()))?.into();
             for (nic, old) in vm.nics.iter_mut().zip(&current.nics) {
-                (nic.model, nic.mtu) = (nic.model.or(old.model), nic.mtu.or(old.mtu));
+                nic.model = nic.model.or(old.model);
+                nic.mtu = nic.mtu.or(old.mtu);
             }
             self.imply_firmware(&mut vm);
             vm
@@ -90,18 +91,22 @@ impl VmResource {
         let is_managed = self
             .only
             .as_ref()
-            .map_or(self.from.is_some() || !declared.is_empty() || !current.kernel.is_empty(), |it| {
-                it.contains("volumes")
+            .map_or(self.from.is_some() || !declared.is_empty() || !current.kernel.is_empty(), |keys| {
+                keys.contains("volumes")
             });
         if !is_managed {
             return current.volumes.clone();
         }
         let is_own = |volume: &&String| !declared.contains(volume) && self.came_with_vm(site, view, volume);
-        let attached: Vec<_> = current.volumes.iter().filter(|it| declared.contains(it)).cloned().collect();
+        let attached: Vec<_> = current.volumes.iter().filter(|volume| declared.contains(volume)).cloned().collect();
         match declared.strip_prefix(attached.as_slice()) {
-            Some(new) => {
-                current.volumes.iter().filter(|it| is_own(it) || attached.contains(it)).chain(new).cloned().collect()
-            }
+            Some(new) => current
+                .volumes
+                .iter()
+                .filter(|volume| is_own(volume) || attached.contains(volume))
+                .chain(new)
+                .cloned()
+                .collect(),
             None => current.volumes.iter().filter(is_own).chain(declared).cloned().collect(),
         }
     }

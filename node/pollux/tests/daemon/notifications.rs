@@ -161,8 +161,9 @@ fn difficult_servers_get_each_event_once() {
 
     // The host that got the URL is the one that fails.
     cluster.stop("n1");
-    let events =
-        || -> Vec<u64> { messages.lock().iter().flat_map(|it| &it.items).filter_map(|item| item.event).collect() };
+    let events = || -> Vec<u64> {
+        messages.lock().iter().flat_map(|message| &message.items).filter_map(|item| item.event).collect()
+    };
     wait_until("the rebuilds", events, |events| events.len() >= 12);
     assert!(events().is_sorted_by(|earlier, later| earlier < later), "{:?}", events());
 

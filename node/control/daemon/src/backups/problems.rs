@@ -41,7 +41,7 @@ impl<'a> JobStatus<'a> {
         all.into_values()
     }
 
-    fn problems(&self, state: &ClusterState, now: UnixMs) -> impl Iterator<Item = Problem> {
+    fn problems(&self, state: &ClusterState, now: UnixMs) -> Vec<Problem> {
         let name = &self.job.name;
         let about = |code, tasks: &[&BackupTask], what: &dyn Fn(&str, &BackupTask) -> String, todo: &str| {
             let vms: Vec<String> = tasks.iter().filter_map(|task| Some(vm_name(state, task.vm?))).collect();
@@ -88,15 +88,13 @@ impl<'a> JobStatus<'a> {
         .into_iter()
         .flatten()
         .map(|problem| problem.named(name))
-        .collect::<Vec<_>>()
-        .into_iter()
+        .collect()
     }
 }
 
 /// All problems that concern backups.
 pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
-    let mut found: Vec<Problem> =
-        JobStatus::of_all(state, now).flat_map(|job| job.problems(state, now).collect::<Vec<_>>()).collect();
+    let mut found: Vec<Problem> = JobStatus::of_all(state, now).flat_map(|job| job.problems(state, now)).collect();
     for name in state.backups.repositories.values().filter(|it| !it.settings.key_confirmed).map(|it| &it.name) {
         let what = format!(
             "the recovery key of repository {name} may exist only in this cluster, and no backup can be restored without it"
