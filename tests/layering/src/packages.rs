@@ -16,6 +16,8 @@ const PREFIX: &str = "pollux-";
 pub struct WorkspacePackage {
     /// Its name, without our prefix.
     pub name: String,
+    /// Its folder, relative to the repository.
+    pub folder: PathBuf,
     /// The folder of its source.
     pub src: PathBuf,
     /// Its workspace dependencies, excluding dev-dependencies.
@@ -35,16 +37,23 @@ pub fn packages() -> Vec<WorkspacePackage> {
     let members = workspace["workspace"]["members"].as_array().expect("the workspace has members");
     let members = members.iter().filter_map(Value::as_str);
     let product = members.filter(|member| !member.starts_with("tests/") && !member.starts_with("deploy/"));
-    product.map(|member| package(&root.join(member))).collect()
+    product.map(|member| package(&root, member)).collect()
 }
 
-fn package(dir: &Path) -> WorkspacePackage {
-    let manifest = manifest(dir);
+fn package(root: &Path, member: &str) -> WorkspacePackage {
+    let dir = root.join(member);
+    let manifest = manifest(&dir);
     let src = dir.join("src");
     let name = manifest["package"]["name"].as_str().expect("a package has a name");
     let uses = manifest["dependencies"].as_table().expect("a package has dependencies").keys();
     let uses = uses.filter_map(|name| name.strip_prefix(PREFIX)).map(str::to_owned).collect();
-    WorkspacePackage { name: name.trim_start_matches(PREFIX).to_owned(), uses, lines: lines(&src), src }
+    WorkspacePackage {
+        name: name.trim_start_matches(PREFIX).to_owned(),
+        folder: member.into(),
+        uses,
+        lines: lines(&src),
+        src,
+    }
 }
 
 fn manifest(dir: &Path) -> Table {

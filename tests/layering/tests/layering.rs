@@ -19,6 +19,7 @@ web: api display http
 http: api auth
 state-dir: link state
 failpoints: state
+stamps: state
 mirror: wire
 disk:
 cloud-init: wire
@@ -35,18 +36,33 @@ memory: wire
 net: wire
 vm: state wire
 replication: failpoints link memory state vm wire
-agent: api cgroup disk failpoints image link memory net qemu replication state vm volume wire
-pools: agent disk failpoints link mirror raft replication state volume wire
+agent: api cgroup disk failpoints image link memory net qemu replication stamps state vm volume wire
+pools: disk failpoints link mirror raft stamps state volume wire
 healing: state
 leader: healing raft state wire
 notify: api state
-daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc pools qemu raft replication state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc pools qemu raft replication stamps state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire
 cli: api auth chaos cloud-init display http lab link provision state state-dir vm-source vnc wire
 pollux: api cli daemon state-dir web wire
 ";
+
+/// The folders from top to bottom. A package may depend only on packages in its own folder, or in a later one.
+const FOLDERS: [&str; 11] = [
+    "node/pollux",
+    "node/interface",
+    "node/chaos",
+    "node/control",
+    "node/compute",
+    "node/storage",
+    "node/net",
+    "node/api",
+    "node/base",
+    "consensus",
+    "transport",
+];
 
 /// Known module cycles by package; each group does one job together. The list may only shrink.
 const KNOWN_CYCLES: &str = "
@@ -87,9 +103,28 @@ fn assert_matches_table(found: &BTreeSet<(String, Vec<String>)>, table: &BTreeSe
 
 #[test]
 fn package_dependencies_match_the_table() {
-    let found: BTreeSet<_> = packages().into_iter().map(|it| (it.name, it.uses.into_iter().collect())).collect();
+    let found: BTreeSet<_> =
+        packages().into_iter().map(|package| (package.name, package.uses.into_iter().collect())).collect();
     let rule = "a package may use what its module doc allows; if that has to change, change the table, too";
     assert_matches_table(&found, &table(ALLOWED_DEPS), rule);
+}
+
+#[test]
+fn dependencies_between_folders_point_downwards() {
+    let packages = packages();
+    let layer_of = |name: &str| {
+        let package = packages.iter().find(|package| package.name == name).unwrap();
+        let layer = FOLDERS.iter().position(|folder| package.folder.starts_with(folder));
+        layer.unwrap_or_else(|| panic!("{} is in none of the folders", package.folder.display()))
+    };
+
+    for package in &packages {
+        for dependency in &package.uses {
+            let from = layer_of(&package.name);
+            let to = layer_of(dependency);
+            assert!(from <= to, "{} in {} uses {dependency} in {}", package.name, FOLDERS[from], FOLDERS[to]);
+        }
+    }
 }
 
 #[test]
@@ -103,7 +138,7 @@ fn architecture_doc_lists_every_package() {
 
 #[test]
 fn modules_have_no_new_cycles_and_no_string_errors() {
-    let with_modules = packages().into_iter().filter(|it| it.src.join("lib.rs").exists());
+    let with_modules = packages().into_iter().filter(|package| package.src.join("lib.rs").exists());
     let found = with_modules.flat_map(|package| {
         let found = inspect(&package.src);
         assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
@@ -116,10 +151,10 @@ fn modules_have_no_new_cycles_and_no_string_errors() {
 #[test]
 fn no_package_exceeds_its_size_share() {
     let packages = packages();
-    let all: usize = packages.iter().map(|it| it.lines).sum();
-    for it in &packages {
-        let share = it.lines * 100 / all;
-        assert!(share <= SHARE_MAX, "{} holds {share} % of the product's source: split it", it.name);
+    let all: usize = packages.iter().map(|package| package.lines).sum();
+    for package in &packages {
+        let share = package.lines * 100 / all;
+        assert!(share <= SHARE_MAX, "{} holds {share} % of the product's source: split it", package.name);
     }
 }
 
@@ -166,7 +201,7 @@ fn every_file_of_integration_tests_is_a_module() {
     let mut files = 0;
     for dir in dirs {
         let Ok(main) = fs::read_to_string(dir.join("main.rs")) else { continue };
-        for file in list(&dir).filter(|file| file.extension().is_some_and(|it| it == "rs")) {
+        for file in list(&dir).filter(|file| file.extension().is_some_and(|extension| extension == "rs")) {
             let name = file.file_stem().unwrap().to_string_lossy();
             assert!(name == "main" || main.contains(&format!("mod {name};")), "{} is not in main.rs", file.display());
             files += 1;

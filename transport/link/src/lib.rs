@@ -17,6 +17,7 @@
 //!
 //! It must never depend on what travels, such as the log or a VM's pages: those who send it know.
 
+mod bandwidth;
 mod bulk_stream_session;
 mod ca;
 mod certificate;
@@ -50,6 +51,7 @@ mod stream_allowance;
 mod stream_dispatch;
 mod tls;
 
+pub use bandwidth::BandwidthBudget;
 pub use ca::{CA_KEY_FILE, ClusterCa, ClusterCaError};
 pub use certificate::{CertificateError, CertificateFingerprint};
 pub use dial::{PeerAddress, QuicPathStats};

@@ -17,7 +17,7 @@ use pollux_state::{
     vm_limits::VmLimits,
 };
 use pollux_vm::VmEffectTicket;
-use pollux_volume::{DriveStats, Volume, VolumeHandle, VolumeHandover};
+use pollux_volume::DriveStats;
 use tokio::sync::{mpsc, watch};
 
 /// Resuming a guest failed.
@@ -136,36 +136,6 @@ pub enum GuestInitialState {
     Kept,
     /// A standby with the memory of the machine before it: see [`Guest::step_down`].
     SameMemory,
-}
-
-/// The volumes of a node, as its guests' disks.
-#[async_trait]
-pub trait VolumeProvider: Send + Sync + 'static {
-    /// The name of a volume, if it is in the cluster.
-    fn name(&self, volume: VolumeId) -> Option<String>;
-
-    /// The size of a volume, in bytes.
-    fn size(&self, volume: VolumeId) -> GuestResult<u64>;
-
-    /// A volume's in-sync replicas on `node` that a secondary there could use after a takeover, best first.
-    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId>;
-
-    /// The serial number of a volume in its guest.
-    fn serial(&self, volume: VolumeId) -> String;
-
-    /// Call before opening a live guest's volumes. If it resumes from an epoch, a later failure then leaves all of them
-    /// at that epoch, or none (safety rule 13).
-    async fn rewind(&self, vm: VmId, generation: Generation, volumes: &[(VolumeId, VolumeHandover)]);
-
-    /// Opens a volume as the owner of `vm` at `generation`. For a live guest, `handover` comes from the previous
-    /// writer; it is `None` at boot.
-    async fn open(
-        &self,
-        vm: VmId,
-        generation: Generation,
-        volume: VolumeId,
-        handover: Option<VolumeHandover>,
-    ) -> GuestResult<(Volume, VolumeHandle)>;
 }
 
 /// An event of a machine.

@@ -7,7 +7,7 @@
 //! **In:** the applied state, and streams from other nodes. **Out:** proposals, streams, and running guests.
 //!
 //! It must never depend on the daemon, the log store or the pools: they are injected as [`ReplicatedLog`] and
-//! [`hypervisor_traits::VolumeProvider`].
+//! [`pollux_volume::VolumeProvider`].
 
 mod actor;
 mod actor_registry;
@@ -29,17 +29,15 @@ pub mod qemu;
 pub mod replicated_log;
 mod tracing_spans;
 mod vm_admission_check;
-mod wall_clock;
 mod witness_platform;
 
 use std::{io, sync::Arc};
 
-use parking_lot::Mutex;
-use pollux_link::QuicEndpoint;
-use pollux_replication::{BandwidthBudget, ReplicationServices};
+use pollux_link::{BandwidthBudget, QuicEndpoint};
+use pollux_replication::ReplicationServices;
+use pollux_stamps::{IdGenerator, WallClock};
 use pollux_state::id::{OpId, Owner};
 use pollux_vm::VmTimeouts;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
@@ -60,7 +58,6 @@ pub use replicated_log::ReplicatedLog;
 pub use vm_admission_check::{
     FIRMWARE, MTU, NETWORK, TPM, VLAN, VmNetworkWarnings, check_firewall, find_missing_vlans,
 };
-pub use wall_clock::{WallClock, host_ms};
 pub use witness_platform::WitnessPlatform;
 
 /// Timeout for an exiting daemon to pause a guest and save everything its next incarnation needs, in milliseconds. A
@@ -138,36 +135,5 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
-    }
-}
-
-/// Generates IDs. Seeded by the simulator, or else by the operating system.
-pub struct IdGenerator {
-    rng: Mutex<StdRng>,
-}
-
-impl IdGenerator {
-    /// Unpredictable ids.
-    #[must_use]
-    pub fn random() -> Self {
-        Self { rng: Mutex::new(StdRng::from_entropy()) }
-    }
-
-    /// The same ids for the same seed.
-    #[must_use]
-    pub fn seeded(seed: u64) -> Self {
-        Self { rng: Mutex::new(StdRng::seed_from_u64(seed)) }
-    }
-
-    /// A new id.
-    pub fn next_id(&self) -> OpId {
-        let mut bytes = [0; 16];
-        self.rng.lock().fill_bytes(&mut bytes);
-        OpId(bytes)
-    }
-
-    /// Fills a buffer with random bytes, for a secret or an address.
-    pub fn fill(&self, bytes: &mut [u8]) {
-        self.rng.lock().fill_bytes(bytes);
     }
 }

@@ -11,8 +11,9 @@ use pollux_state::{
     node::HostCapabilities,
     vm::VmSpec,
 };
+use pollux_volume::VolumeProvider;
 
-use super::hypervisor_traits::{GuestLauncher, VolumeProvider};
+use super::hypervisor_traits::GuestLauncher;
 
 /// The machines of one host, for one incarnation of its daemon.
 #[async_trait]

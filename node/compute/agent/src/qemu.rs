@@ -41,6 +41,7 @@ use pollux_qemu::{
 };
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{disk_layout::BootDevice, id::VmId, vm::VmSpec};
+use pollux_volume::VolumeProvider;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
@@ -53,7 +54,7 @@ use nics::{NicPort, stop_ports};
 use retained_memory::RetainedMemoryStore;
 
 use super::{
-    hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest, GuestLauncher, KeptGuestInfo, VolumeProvider},
+    hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest, GuestLauncher, KeptGuestInfo},
     vm_admission_check::{self, ProbeCache},
 };
 

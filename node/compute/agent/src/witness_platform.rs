@@ -7,9 +7,10 @@ use pollux_api::Blocker;
 use pollux_net::FrameCounters;
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{node::HostCapabilities, vm::VmSpec};
+use pollux_volume::VolumeProvider;
 
 use super::{
-    hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher, VolumeProvider},
+    hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher},
     platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
 

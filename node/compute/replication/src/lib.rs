@@ -13,7 +13,6 @@
 //! It must never depend on the daemon, the log or the API: it uses the guest through [`ReplicableGuest`] and the node
 //! through [`ReplicationServices`].
 
-pub mod bandwidth;
 mod checkpoint_pacing;
 mod control_reader;
 mod control_stream;
@@ -35,14 +34,13 @@ mod standby_receiver;
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
+use pollux_link::{BandwidthBudget, PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use error::Result;
 
-pub use bandwidth::BandwidthBudget;
 pub use epoch_stats::{EpochHistory, EpochSample, EpochStats};
 pub use error::ReplicationError;
 pub use guest_traits::{

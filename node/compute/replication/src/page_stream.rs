@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_link::{PeerAddress, PeerLinkStreamError, RecvStream, SendStream};
+use pollux_link::{BandwidthBudget, PeerAddress, PeerLinkStreamError, RecvStream, SendStream};
 use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
 use pollux_vm::{events_and_effects::PrecopyRoundReport, migration_messages::ControlStreamHeader};
@@ -28,7 +28,7 @@ use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-use super::{BandwidthBudget, PagedMemory, ReplicationError, ReplicationServices, Result};
+use super::{PagedMemory, ReplicationError, ReplicationServices, Result};
 
 /// Pages per chunk: all of them fit into one frame.
 pub(crate) const CHUNK_PAGES: u64 = 256;

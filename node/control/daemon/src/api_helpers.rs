@@ -8,11 +8,11 @@ use std::{
 };
 
 use futures::{FutureExt as _, TryFutureExt as _};
-use pollux_agent::host_ms;
 use pollux_api::{ApiError, ErrorCode, NodeHealthView, NodeView, UserRole, UserView};
 use pollux_http::{caller, server};
 use pollux_pools::VolumeHoldError;
 use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
+use pollux_stamps::host_ms;
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, Proposal, Refusal,
     access_scope::AccessScope,

@@ -14,12 +14,12 @@ mod target;
 
 use std::collections::BTreeSet;
 
-use pollux_agent::host_ms;
 use pollux_api::{
     AbortChaosRequest, AllowFaults, ApiError, ChaosPermissionView, ChaosView, ErrorCode, FaultForecast, FaultKind,
     FaultView, InjectFault, Problem, ProblemCode,
 };
 use pollux_http::Chaos;
+use pollux_stamps::host_ms;
 use pollux_state::{
     ChaosCommand, ClusterState, Refusal, UnixMs,
     chaos::{self, FaultInjectionPermission, FaultRefusal, InjectedFault},

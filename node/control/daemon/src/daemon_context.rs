@@ -11,12 +11,13 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use pollux_agent::{IdGenerator, VmActorRegistry, WallClock, platform::HostHypervisorBackend};
+use pollux_agent::{VmActorRegistry, platform::HostHypervisorBackend};
 use pollux_healing::uplinks::UplinkTracker;
 use pollux_image::QemuImg;
 use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint};
 use pollux_pools::NodeStorage;
 use pollux_raft::Consensus;
+use pollux_stamps::{IdGenerator, WallClock};
 use pollux_state::{
     ClusterState,
     id::{MacAddr, NodeId},

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
-use pollux_agent::{VmActorStatus, host_ms};
+use pollux_agent::VmActorStatus;
 use pollux_api as api;
 use pollux_raft::{ConsensusStatus, LivenessVerdict, NodeHealth, RaftLogHealth};
 use pollux_replication::{EpochStats, MemoryVerifyProgress};
+use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
     backup::BackupTask,

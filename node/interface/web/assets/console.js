@@ -1,4 +1,4 @@
-// A guest's serial console, in xterm.js. `node/interface/api/src/console.rs` has the protocol.
+// A guest's serial console, in xterm.js. `node/api/types/src/console.rs` has the protocol.
 
 import { Terminal } from "./lib/@xterm/xterm/lib/xterm.mjs";
 import { socketUrl } from "./api.js";

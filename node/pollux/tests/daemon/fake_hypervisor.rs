@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use pollux_agent::{
     hypervisor_traits::{
         ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
-        HotplugError, KeptGuestInfo, VolumeProvider,
+        HotplugError, KeptGuestInfo,
     },
     platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };
@@ -32,6 +32,7 @@ use pollux_state::{
     node::HostCapabilities,
     vm::{HotpluggableDevice, VmSpec},
 };
+use pollux_volume::VolumeProvider;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 

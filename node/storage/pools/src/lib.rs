@@ -53,19 +53,19 @@ use std::{
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use pollux_agent::{IdGenerator, WallClock, hypervisor_traits::VolumeProvider};
 use pollux_disk::{InjectedIoFault, IoEngineKind};
-use pollux_link::{QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
+use pollux_link::{BandwidthBudget, QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::MirrorLimits;
 use pollux_raft::Consensus;
-use pollux_replication::{BandwidthBudget, ReplicatedGuestError};
+use pollux_stamps::{IdGenerator, WallClock};
 use pollux_state::{
     ClusterState,
     changes::Baseline,
     id::{Generation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
 };
 use pollux_volume::{
-    InSyncSet, ReplicaRegistry, Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
+    InSyncSet, ReplicaRegistry, Volume, VolumeHandle, VolumeHandover, VolumeProvider, VolumeStartError,
+    VolumeStartParams, VolumeStatus, VolumeUnavailable,
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -528,9 +528,9 @@ impl VolumeProvider for NodeStorage {
         self.state().volumes.get(&volume).map(|volume| volume.name.clone())
     }
 
-    fn size(&self, volume: VolumeId) -> Result<u64, ReplicatedGuestError> {
+    fn size(&self, volume: VolumeId) -> Result<u64, VolumeUnavailable> {
         let state = self.state();
-        state.volumes.get(&volume).map(|volume| volume.size).ok_or_else(|| not_found(volume))
+        state.volumes.get(&volume).map(|volume| volume.size).ok_or(VolumeUnavailable::Deleted(volume))
     }
 
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId> {
@@ -557,25 +557,18 @@ impl VolumeProvider for NodeStorage {
         generation: Generation,
         id: VolumeId,
         handover: Option<VolumeHandover>,
-    ) -> Result<(Volume, VolumeHandle), ReplicatedGuestError> {
+    ) -> Result<(Volume, VolumeHandle), VolumeUnavailable> {
         let state = self.wait_for_vm_generation(vm, generation).await;
-        let volume = state.volumes.get(&id).ok_or_else(|| not_found(id))?;
+        let volume = state.volumes.get(&id).ok_or(VolumeUnavailable::Deleted(id))?;
         let is_current = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
         let may_write = is_current && volume.user == Some(vm) && state.writer(volume) == Some(self.inner.me);
         if !may_write {
-            let message = format!("this VM may no longer write to volume {} on this node", volume.name);
-            return Err(ReplicatedGuestError(message));
+            return Err(VolumeUnavailable::NotTheWriter { name: volume.name.clone() });
         }
 
         let limits = MirrorLimits { lag_ms: LAG_MS, lockstep_lag_ms: LOCKSTEP_LAG_MS, ..MirrorLimits::default() };
-        self.start_volume(&state, volume, handover, limits)
-            .await
-            .map_err(|error| ReplicatedGuestError(error.to_string()))
+        Ok(self.start_volume(&state, volume, handover, limits).await?)
     }
-}
-
-fn not_found(volume: VolumeId) -> ReplicatedGuestError {
-    ReplicatedGuestError(format!("{volume} is no longer in the cluster"))
 }
 
 /// Returns the buffers of volumes that are no longer busy to the host.

@@ -11,7 +11,7 @@
 use std::{collections::HashMap, ops::Range, time::Duration};
 
 use parking_lot::Mutex;
-use pollux_agent::WallClock;
+use pollux_stamps::WallClock;
 use pollux_state::{
     ClusterState, UnixMs,
     id::{Generation, VolumeId},

@@ -8,7 +8,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pollux_disk::poll_idle;
 use pollux_failpoints::failpoints;
-use pollux_replication::millis;
 use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
     command::ReplicaDigestComparison,
@@ -397,7 +396,7 @@ impl NodeStorage {
             return false;
         } else {
             let copy_ms = begun.saturating_sub(accepted);
-            let compare_ms = millis(asked.elapsed());
+            let compare_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
             ReplicaDigestComparison::Equal(ReplicaCopyReport { copied_bytes: copied, copy_ms, compare_ms })
         };
 

@@ -19,6 +19,7 @@ pub mod fuzzing;
 mod activity_log;
 mod local;
 mod nvram;
+mod provider;
 mod qemu_drive;
 mod range_digest;
 mod registry;
@@ -34,6 +35,7 @@ pub use nvram::{
     FirmwareNvram, NvramInitError, NvramSaveObserver, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
 };
 pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
+pub use provider::{VolumeProvider, VolumeUnavailable};
 pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};

@@ -10,12 +10,12 @@ use std::{
 };
 
 use pollux_agent::{
-    DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry,
-    VmActorSharedContext, WallClock,
+    DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry, VmActorSharedContext,
 };
 use pollux_daemon::{begin_incarnation, bootstrap_cluster, confirm_current};
 use pollux_link::{QuicEndpoint, QuicEndpointOptions, simulated_socket};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
+use pollux_stamps::{IdGenerator, WallClock};
 use pollux_state::{Proposal, feature_level::LEVEL, id::Owner, node::HostCapabilities, vm::Vm};
 use pollux_vm::VmTimeouts;
 use tokio::{

@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_agent::IdGenerator;
 use pollux_leader::{AutomaticMigration, LeaderContext, NodeHealthMap};
 use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_raft::Consensus;
+use pollux_stamps::IdGenerator;
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs, VmCommand,
     id::{NodeId, VmId},

@@ -4,10 +4,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_agent::{IdGenerator, ReplicatedLog as _};
+use pollux_agent::ReplicatedLog as _;
 use pollux_daemon::ConsensusWithMetrics;
 use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_raft::{Consensus, InjectedRaftLogFault as Harm};
+use pollux_stamps::IdGenerator;
 use pollux_state::{ClusterState, Command, Proposal, VolumeCommand, id::NodeId, volume::Volume};
 use pollux_wire::rpc_method_numbers::REPLICA;
 use tokio::time::{sleep, timeout};

@@ -22,7 +22,7 @@ use pollux_state::{
     vm::{AttachedDisk, DiskRole},
 };
 use pollux_volume::{
-    DriveHandle, DriveStats, NvramSaveObserver, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover,
+    DriveHandle, DriveStats, NvramSaveObserver, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover, VolumeProvider,
 };
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::Serialize;
@@ -34,7 +34,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    super::hypervisor_traits::{GuestInitialState, GuestLaunchRequest, VolumeProvider},
+    super::hypervisor_traits::{GuestInitialState, GuestLaunchRequest},
     error_context,
     firmware::UefiImages,
     tpm::TpmVolume,
@@ -256,7 +256,8 @@ impl GuestDrives {
         &AttachedDisk { volume, role }: &AttachedDisk,
         vm: String,
     ) -> GuestResult<(AttachedDrive, QemuFacingDrive, DriveServer, OwnedFd)> {
-        let (facing, drive) = QemuFacingDrive::empty(self.disks()?.size(volume)?);
+        let size = self.disks()?.size(volume).map_err(ReplicatedGuestError::new)?;
+        let (facing, drive) = QemuFacingDrive::empty(size);
         let (ours, socket) = socket_pair()?;
         let (reconnect, reconnects) = mpsc::channel(1);
         let stop = self.stop.child_token();
@@ -414,7 +415,8 @@ impl GuestDrives {
         attached: &AttachedDrive,
         handover: Option<VolumeHandover>,
     ) -> GuestResult<VolumeHandle> {
-        let (opened, handle) = self.disks()?.open(self.vm, generation, attached.volume, handover).await?;
+        let opened = self.disks()?.open(self.vm, generation, attached.volume, handover).await;
+        let (opened, handle) = opened.map_err(ReplicatedGuestError::new)?;
         if !attached.drive.insert(opened).await {
             return Err(ReplicatedGuestError(format!("{}: QEMU has disconnected from it", attached.volume)));
         }
@@ -484,7 +486,7 @@ impl GuestDrives {
     pub(super) async fn grow(&self, volume: VolumeId) -> GuestResult<Option<(usize, u64)>> {
         let attached = self.all().into_iter().find(|attached| attached.volume == volume);
         let Some(AttachedDrive { slot, drive, handle, .. }) = attached else { return Ok(None) };
-        let size = self.disks()?.size(volume)?;
+        let size = self.disks()?.size(volume).map_err(ReplicatedGuestError::new)?;
         if size <= drive.size() {
             return Ok(None);
         }

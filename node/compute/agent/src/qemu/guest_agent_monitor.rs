@@ -7,13 +7,13 @@ use std::{net::IpAddr, time::Duration};
 
 use parking_lot::Mutex;
 use pollux_qemu::{GuestAgent, GuestAgentError, GuestProbe, GuestProbeReply};
+use pollux_stamps::host_ms;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
     clock_drift::{GuestClockReading, MIN_CORRECTION},
     guest::QemuGuest,
 };
-use crate::host_ms;
 
 /// Interval between checks of a guest that is halted again and again, or whose file systems are to be thawed,
 const FAST_POLL: Duration = Duration::from_secs(1);

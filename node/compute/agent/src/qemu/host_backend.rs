@@ -20,6 +20,7 @@ use pollux_state::{
     node::{HostCapabilities, HostTscInfo},
     vm::VmSpec,
 };
+use pollux_volume::VolumeProvider;
 use pollux_wire::rpc_error_codes::error_chain;
 
 use super::{
@@ -27,7 +28,6 @@ use super::{
     retained_memory::RetainedMemoryStore,
 };
 use crate::{
-    hypervisor_traits::VolumeProvider,
     ignore_not_found,
     platform::{HostHypervisorBackend, KeptGuestStoreConfig},
 };

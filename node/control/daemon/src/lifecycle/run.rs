@@ -10,18 +10,18 @@ use std::{
 use futures::future::{LocalBoxFuture, join, join3, join5};
 use metrics_exporter_prometheus::PrometheusHandle;
 use pollux_agent::{
-    DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
-    VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
+    DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry,
+    VmActorSharedContext, WitnessPlatform,
     platform::{HostHypervisorBackend, KeptGuestStoreConfig},
     qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_failpoints::{failpoints, safeguard_switches};
 use pollux_http::server;
 use pollux_image::{QemuImg, QemuImgLimits};
-use pollux_link::{ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
+use pollux_link::{BandwidthBudget, ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
 use pollux_pools::{NodeStorage, ScrubSettings};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
-use pollux_replication::BandwidthBudget;
+use pollux_stamps::{IdGenerator, WallClock};
 use pollux_state::{Proposal, id::Owner};
 use pollux_state_dir::{
     cluster_identity_switch,

@@ -106,9 +106,9 @@ mod tests {
         sync::Arc,
     };
 
-    use pollux_agent::IdGenerator;
     use pollux_link::{ClusterCa, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
     use pollux_raft::{ConsensusConfig, RaftStoreLocation};
+    use pollux_stamps::IdGenerator;
     use pollux_state::id::ClusterId;
 
     use super::*;

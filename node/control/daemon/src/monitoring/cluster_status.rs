@@ -131,7 +131,7 @@ impl ClusterReports {
             problems: found,
             cannot_restart,
             failovers: builder.failovers(),
-            unprotected: unprotected(state.vms.values(), pollux_agent::host_ms()),
+            unprotected: unprotected(state.vms.values(), pollux_stamps::host_ms()),
             healing: planned.tasks,
             racks: healing::racks(&state, &down, &consensus.voters.iter().copied().collect()),
             notes: healing::notes(&state, &down),

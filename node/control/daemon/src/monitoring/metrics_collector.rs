@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_agent::host_ms;
 use pollux_api::VmRunStateView;
 use pollux_link::TrafficClass;
 use pollux_raft::{ConsensusStatus, RaftRole};
+use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState,
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},

@@ -5,9 +5,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use pollux_agent::host_ms;
 use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogHealthView};
 use pollux_raft::ConsensusStatus;
+use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState, UnixMs,
     ha_settings::HaSuspension,

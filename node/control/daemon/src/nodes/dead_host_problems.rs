@@ -1,7 +1,7 @@
 //! Reports a down host and everything that depends on it as one problem with one remedy.
 
-use pollux_agent::host_ms;
 use pollux_api::{ApiError, ErrorCode, NodeView, Problem, ProblemCode};
+use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState,
     chaos::InjectedFault,

@@ -18,7 +18,6 @@ use std::{
     time::Duration,
 };
 
-use pollux_agent::{IdGenerator, host_ms};
 use pollux_link::{
     ClusterCa, ClusterCaError, EndpointBindError, NodeIdentityError, NodeTlsIdentity, PeerAddress, PeerMembershipRole,
     QuicEndpoint, QuicEndpointOptions,
@@ -27,6 +26,7 @@ use pollux_raft::{
     RaftStoreError,
     quorum_loss_recovery::{self, PeerLogStatus, ReplayedSurvivorLog},
 };
+use pollux_stamps::{IdGenerator, host_ms};
 use pollux_state::{
     ClusterState, LogEntryPosition, QuorumRecovery, Refusal,
     id::{ClusterId, NodeId},

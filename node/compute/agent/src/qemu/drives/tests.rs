@@ -7,7 +7,7 @@ use pollux_disk::{IoEngineKind, Pool};
 use pollux_state::id::{Incarnation, Owner, ReplicaId};
 use pollux_volume::{
     ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim,
-    ReplicaConnector, ReplicaRegistry, Volume, VolumeStartParams,
+    ReplicaConnector, ReplicaRegistry, Volume, VolumeStartParams, VolumeUnavailable,
 };
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::sync::watch;
@@ -64,7 +64,7 @@ impl VolumeProvider for TestNode {
         None
     }
 
-    fn size(&self, _: VolumeId) -> GuestResult<u64> {
+    fn size(&self, _: VolumeId) -> Result<u64, VolumeUnavailable> {
         Ok(SIZE)
     }
 
@@ -78,7 +78,7 @@ impl VolumeProvider for TestNode {
         _: Generation,
         _: VolumeId,
         handover: Option<VolumeHandover>,
-    ) -> GuestResult<(Volume, VolumeHandle)> {
+    ) -> Result<(Volume, VolumeHandle), VolumeUnavailable> {
         self.opened.fetch_add(1, Ordering::Relaxed);
         let plan = VolumeStartParams {
             name: "data".into(),
@@ -90,7 +90,7 @@ impl VolumeProvider for TestNode {
             limits: Default::default(),
         };
         let started = Volume::start(plan, self.to.clone(), self.set.subscribe()).await;
-        started.map_err(ReplicatedGuestError::new)
+        Ok(started?)
     }
 }
 

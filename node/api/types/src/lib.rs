@@ -6,7 +6,7 @@
 //! (`/v1/...`). Within a version, fields are only added, and readers ignore unknown ones. Requests are strict: an
 //! unknown field is an error. Only `DELETE` ignores unknown query parameters.
 //!
-//! `node/interface/http/src/endpoint_table.rs` lists the endpoints with their request and response types, as does
+//! `node/api/http/src/endpoint_table.rs` lists the endpoints with their request and response types, as does
 //! `GET /v1/openapi.json`. A failed request returns an [`ApiError`].
 //!
 //! Reads of nodes, VMs, pools, volumes and operations return the current state, or fail with `unavailable` without a

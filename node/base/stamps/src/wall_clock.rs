@@ -4,7 +4,7 @@
 //! skews them all together, as a wrong host clock would.
 //!
 //! These have their own clocks and are unaffected:
-//! - ownership decisions, which use the cores' [steady clock](crate::DaemonUptimeClock);
+//! - ownership decisions, which use the cores' steady clock (`DaemonUptimeClock`);
 //! - guests, whose QEMU reads the host clock at boot, and which are only corrected for their pauses;
 //! - certificates, which never expire;
 //! - injected faults themselves, which use [`host_ms`]: a skew would end their permission early, or never.
@@ -15,7 +15,6 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_replication::millis;
 use pollux_state::UnixMs;
 use tokio::time::Instant;
 
@@ -60,7 +59,8 @@ impl WallClock {
 /// The current time by this host's own clock.
 #[must_use]
 pub fn host_ms() -> UnixMs {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
