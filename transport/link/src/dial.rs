@@ -93,6 +93,17 @@ pub(crate) enum DialState {
     Backoff { failures: u32, until: Instant, address: SocketAddr, last: DialError },
 }
 
+impl DialState {
+    /// False if the next caller would dial again anyway.
+    fn is_in_use(&self) -> bool {
+        match self {
+            Self::Dialling { .. } => true,
+            Self::Open(connection) => connection.close_reason().is_none(),
+            Self::Backoff { until, .. } => *until > Instant::now(),
+        }
+    }
+}
+
 enum NextDialAction {
     Use(quinn::Connection),
     /// Wait for the attempt that is in progress.
@@ -149,6 +160,10 @@ fn next_action(shared: &Arc<EndpointState>, to: &PeerAddress, key: ConnectionKey
 
     // One lock covers the lookup and the insertion, so that concurrent callers share a single attempt.
     let mut peers = shared.peers.lock();
+    if !peers.contains_key(&key) && is_full(&peers, key.node, shared.limits.peers) {
+        // Nodes that have left the cluster would otherwise keep their slots for as long as this daemon runs.
+        peers.retain(|_, state| state.is_in_use());
+    }
     let failures = match peers.get(&key) {
         Some(DialState::Open(connection)) if connection.close_reason().is_none() => {
             return Ok(NextDialAction::Use(connection.clone()));
@@ -201,7 +216,7 @@ async fn attempt(
         }
     };
 
-    record_attempt(&shared, &to, key, &result);
+    record_attempt(&shared, &to, key, &sender.subscribe(), &result);
     sender.send_replace(Some(result));
 }
 
@@ -209,10 +224,17 @@ fn record_attempt(
     shared: &EndpointState,
     to: &PeerAddress,
     key: ConnectionKey,
+    attempt: &watch::Receiver<DialOutcome>,
     result: &Result<quinn::Connection, DialError>,
 ) {
     let mut peers = shared.peers.lock();
-    let Some(state) = peers.get_mut(&key) else { return }; // Forgotten meanwhile.
+    // The peer may have been forgotten meanwhile, and even be dialled again by a newer attempt.
+    let Some(state) = peers.get_mut(&key) else { return };
+    let earlier_failures = match state {
+        DialState::Dialling { outcome, failures } if outcome.same_channel(attempt) => *failures,
+        DialState::Dialling { .. } | DialState::Open(_) | DialState::Backoff { .. } => return,
+    };
+
     match result {
         Ok(connection) => {
             shared.counters.connections_dialled.increment();
@@ -220,10 +242,7 @@ fn record_attempt(
         }
         Err(error) => {
             shared.counters.dials_failed.increment();
-            let failures = match state {
-                DialState::Dialling { failures, .. } => failures.saturating_add(1),
-                DialState::Open(_) | DialState::Backoff { .. } => 1,
-            };
+            let failures = earlier_failures.saturating_add(1);
             tracing::debug!(node = %to.node, address = %to.address, ?key, failures, %error, "could not connect");
             let until = Instant::now() + backoff(key.class, failures);
             *state = DialState::Backoff { failures, until, address: to.address, last: error.clone() };

@@ -165,3 +165,20 @@ async fn forgetting_a_peer_frees_its_slot() {
     assert_eq!(a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk), None);
     call(c.peer_address(), TrafficClass::Bulk).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_peer_that_is_gone_gives_up_its_slot() {
+    let authority = authority(1);
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerMembershipRole::Member));
+    options.limits.peers = 1;
+    let a = start_with(options);
+    let removed = start(&authority, 2, PeerMembershipRole::Member);
+    let replacement = start(&authority, 3, PeerMembershipRole::Member);
+    let call = async |to: PeerAddress| a.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await;
+    call(removed.peer_address()).await.unwrap();
+
+    removed.endpoint.close().await;
+    eventually("the connection ends", || a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk).is_none()).await;
+
+    call(replacement.peer_address()).await.unwrap();
+}
