@@ -28,7 +28,7 @@ use tracing::Instrument as _;
 
 use crate::{
     bandwidth_limit::NicBandwidthLimit,
-    fence::{KernelNicFence, SendPermitExpired},
+    fence::KernelNicFence,
     frame_counters::FrameCounters,
     frame_forwarder::FrameForwarder,
     gate::{FrameGateOpenError, FrameGateRefusal},
@@ -294,32 +294,6 @@ impl NicPortHandle {
     #[must_use]
     pub fn kernel_fence(&self) -> Option<KernelNicFence> {
         self.fence.clone()
-    }
-
-    /// Call before sending a log request; see [`KernelNicFence::stamp_request`].
-    pub fn stamp_request(&self, request: u32) {
-        if let Some(fence) = &self.fence {
-            fence.stamp_request(request);
-        }
-    }
-
-    /// The log has answered the request: the kernel may pass the frames that the gate passes; see
-    /// [`KernelNicFence::unlock`].
-    ///
-    /// # Errors
-    /// The response came too late.
-    pub fn unlock(&self, request: u32) -> Result<(), SendPermitExpired> {
-        let Some(fence) = &self.fence else { return Ok(()) };
-        fence.unlock(request)
-    }
-
-    /// Call within every fence period, as long as the gate may be open; see [`KernelNicFence::renew`].
-    ///
-    /// # Errors
-    /// The fence has expired: nothing leaves until [`NicPortHandle::unlock`].
-    pub fn renew(&self) -> Result<(), SendPermitExpired> {
-        let Some(fence) = &self.fence else { return Ok(()) };
-        fence.renew()
     }
 
     /// Tells whether the bridge still blocks all traffic of this port.

@@ -131,8 +131,14 @@ fn sleeper() {
         let NicPortWithFakeQemu { port, qemu, .. } = NicPortWithFakeQemu::with_tap(tap, fence.clone(), G1).await;
         port.open_gate(G1).await.unwrap();
         let mut requests = 1;
-        port.stamp_request(requests);
-        port.unlock(requests).unwrap();
+        // The negative control has no fence, and so nothing that could expire.
+        let renew = || fence.as_ref().map_or(Ok(()), KernelNicFence::renew);
+        let ask_the_log = |request: u32| {
+            let Some(fence) = &fence else { return Ok(()) };
+            fence.stamp_request(request);
+            fence.unlock(request)
+        };
+        ask_the_log(requests).unwrap();
         let (commands, mut replies) = UnixStream::connect(path).await.unwrap().into_split();
         replies.write_all(format!("{}\n", qemu.as_raw_fd()).as_bytes()).await.unwrap();
         let mut commands = BufReader::new(commands).lines();
@@ -143,7 +149,7 @@ fn sleeper() {
                 message = commands.next_line() => message.unwrap(),
                 _ = renewal.tick() => {
                     if renewed.is_ok() {
-                        renewed = port.renew();
+                        renewed = renew();
                     }
                     continue;
                 }
@@ -154,8 +160,7 @@ fn sleeper() {
                 Some("kept") => renewed.is_ok().to_string(),
                 Some("ask the log") => {
                     requests += 1;
-                    port.stamp_request(requests);
-                    renewed = port.unlock(requests);
+                    renewed = ask_the_log(requests);
                     renewed.is_ok().to_string()
                 }
                 _ => return,
@@ -281,8 +286,8 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
 
         guest.send_raw(&stream(PEER, GUEST, &[], 65_000));
         wait_until("its fence has refused it", || fence.dropped() == 1).await;
-        guest.port.stamp_request(1);
-        guest.port.unlock(1).unwrap();
+        fence.stamp_request(1);
+        fence.unlock(1).unwrap();
         guest.send_raw(&stream(PEER, GUEST, &[], 64_000));
 
         assert_eq!(peer.recv().await.len(), 54 + 64_000);

@@ -542,7 +542,7 @@ impl Guest for QemuGuest {
     }
 
     fn cost(&self) -> Option<EpochStats> {
-        let held_bytes = self.nics.held_bytes().unwrap_or_default() + *self.machine.console().held().borrow();
+        let held_bytes = self.nics.held_bytes() + *self.machine.console().held().borrow();
         self.lockstep().costs.stats().map(|cost| EpochStats { held_bytes, ..cost })
     }
 

@@ -39,11 +39,24 @@ pub(super) struct GuestNics {
     /// Changes only while `ports` is locked for reading.
     /// Lock order: `ports`, then this.
     settings: SyncMutex<NicSettingsForHotplug>,
-    /// The kernel fences of `ports`. The actor cannot wait for that lock, and must reach them during a hotplug too:
-    /// their verdict on the age of a reply lets a guest send, and extends its lease (safety rules 5 and 7).
+    /// The parts of `ports` that are needed during a hotplug too, by callers that cannot wait for its lock.
     /// Lock order: `ports`, then this.
-    fences: SyncMutex<Vec<(MacAddr, KernelNicFence)>>,
+    monitors: SyncMutex<Vec<NicMonitor>>,
     limit: NicBandwidthLimit,
+}
+
+/// The parts of a NIC's port that work without its task.
+struct NicMonitor {
+    mac: MacAddr,
+    /// Its verdict on the age of a reply lets a guest send, and extends its lease (safety rules 5 and 7).
+    fence: Option<KernelNicFence>,
+    held_bytes: watch::Receiver<u64>,
+}
+
+impl NicMonitor {
+    fn of((mac, port): &NicPort) -> Self {
+        Self { mac: *mac, fence: port.kernel_fence(), held_bytes: port.held() }
+    }
 }
 
 /// The settings applied to all NICs so far, to replay on a hotplugged one.
@@ -66,10 +79,10 @@ impl NicSettingsForHotplug {
 
 impl GuestNics {
     pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
-        let fences = ports.iter().filter_map(fence_of).collect();
+        let monitors = ports.iter().map(NicMonitor::of).collect();
         Self {
             vm: vm.to_owned(),
-            fences: SyncMutex::new(fences),
+            monitors: SyncMutex::new(monitors),
             ports: RwLock::new(ports),
             settings: SyncMutex::default(),
             limit: NicBandwidthLimit::default(),
@@ -87,15 +100,18 @@ impl GuestNics {
 
     /// Timestamps a request in every NIC's fence, before it is sent.
     pub(super) fn stamp_request(&self, ticket: u32) {
-        let fences = self.fences.lock();
-        fences.iter().for_each(|(_, fence)| fence.stamp_request(ticket));
+        let monitors = self.monitors.lock();
+        for fence in monitors.iter().filter_map(|monitor| monitor.fence.as_ref()) {
+            fence.stamp_request(ticket);
+        }
     }
 
     /// Applies an operation to the fence of every NIC; `false`: one has expired.
     pub(super) fn try_each_fence(&self, what: &str, action: impl Fn(&KernelNicFence) -> FenceResult) -> bool {
-        let fences = self.fences.lock();
+        let monitors = self.monitors.lock();
         let mut all_succeeded = true;
-        for (mac, fence) in &*fences {
+        for NicMonitor { mac, fence, .. } in &*monitors {
+            let Some(fence) = fence else { continue };
             let Err(error) = action(fence) else { continue };
             all_succeeded = false;
             tracing::debug!(vm = self.vm, %mac, %error, "cannot {what}");
@@ -209,10 +225,9 @@ impl GuestNics {
         self.ports.read().await.iter().map(|(_, port)| port.held()).collect()
     }
 
-    /// The size of all held frames, in bytes. `None`: NICs are being added or removed.
-    pub(super) fn held_bytes(&self) -> Option<u64> {
-        let ports = self.ports.try_read().ok()?;
-        Some(ports.iter().map(|(_, port)| *port.held().borrow()).sum())
+    /// The size of all held frames, in bytes.
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.monitors.lock().iter().map(|monitor| *monitor.held_bytes.borrow()).sum()
     }
 
     /// The number of frames that ever left.
@@ -277,7 +292,7 @@ impl GuestNics {
         }
 
         let nic = (mac, port);
-        self.fences.lock().extend(fence_of(&nic));
+        self.monitors.lock().push(NicMonitor::of(&nic));
         ports.push(nic);
     }
 
@@ -298,7 +313,7 @@ impl GuestNics {
         let mut ports = self.ports.write().await;
         let (mut removed, others) = std::mem::take(&mut *ports).into_iter().partition(|(port_mac, _)| *port_mac == mac);
         *ports = others;
-        self.fences.lock().retain(|(fence_mac, _)| *fence_mac != mac);
+        self.monitors.lock().retain(|monitor| monitor.mac != mac);
         drop(ports);
         *retired += stop_ports(&mut removed).await;
     }
@@ -307,13 +322,9 @@ impl GuestNics {
     pub(super) async fn destroy(&self, retired: &Mutex<FrameCounters>) {
         let mut retired = retired.lock().await;
         let mut ports = self.ports.write().await;
-        self.fences.lock().clear();
+        self.monitors.lock().clear();
         *retired += stop_ports(&mut ports).await;
     }
-}
-
-fn fence_of((mac, port): &NicPort) -> Option<(MacAddr, KernelNicFence)> {
-    Some((*mac, port.kernel_fence()?))
 }
 
 impl QemuMachineFactory {

@@ -341,9 +341,9 @@ fn open_gate(runtime: &tokio::runtime::Runtime, mtu: u32) -> Result<(NicFenceRen
     fence.stamp_request(1);
     fence.unlock(1)?;
     let config = NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
-    let port = NicPortTask::start(config, ours, tap, Some(fence), &TaskTracker::new());
+    let port = NicPortTask::start(config, ours, tap, Some(fence.clone()), &TaskTracker::new());
     runtime.block_on(port.open_gate(Generation(1)))?;
-    Ok((NicFenceRenewer::start(port), theirs))
+    Ok((NicFenceRenewer::start(port, fence), theirs))
 }
 
 /// Renews a port's fence, as a live daemon does.
@@ -353,12 +353,14 @@ struct NicFenceRenewer {
 }
 
 impl NicFenceRenewer {
-    fn start(port: NicPortHandle) -> Self {
+    fn start(port: NicPortHandle, fence: KernelNicFence) -> Self {
         let stop = ChaosRunCancellationFlag::default();
         let stopped = stop.clone();
         let renew = move || {
+            // The port ends with its handle.
+            let _port = port;
             while !stopped.is_set() {
-                if let Err(error) = port.renew() {
+                if let Err(error) = fence.renew() {
                     eprintln!("bench: {error}");
                 }
                 thread::park_timeout(RENEW_INTERVAL);

@@ -293,8 +293,8 @@ impl ReplicableGuest for QemuGuest {
     }
 
     fn output_is_full(&self) -> bool {
-        let Some(frames) = self.nics.held_bytes() else { return false };
-        frames > HELD_BYTES_MAX || *self.machine.console().held().borrow() > HELD_CONSOLE_BYTES_MAX
+        let console_bytes = *self.machine.console().held().borrow();
+        self.nics.held_bytes() > HELD_BYTES_MAX || console_bytes > HELD_CONSOLE_BYTES_MAX
     }
 
     async fn wait_for_output(&self) {
