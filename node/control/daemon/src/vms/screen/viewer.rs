@@ -112,7 +112,8 @@ impl VncRelaySession {
         applied.mark_changed();
         let mut typed = vec![0; 4096];
         let mut has_left = false;
-        // After the viewer's EOF, continue until the guest has all its input.
+        let mut outcome = Ok(());
+        // After the viewer has left, continue until the guest has all its input.
         while !(has_left && self.relay.has_delivered()) {
             tokio::select! {
                 biased;
@@ -123,13 +124,16 @@ impl VncRelaySession {
                     self.track_owner(vm.ok_or(VncViewerSessionError::NoScreen)?).await;
                 }
                 read = viewer.read(&mut typed), if !has_left && self.relay.accepts_input() => {
-                    let read = read?;
-                    has_left = read == 0;
+                    match read {
+                        Ok(0) => has_left = true,
+                        Ok(bytes) => outcome = self.relay.on_viewer_data(&typed[..bytes]).map_err(Into::into),
+                        Err(error) => outcome = Err(error.into()),
+                    }
+                    has_left |= outcome.is_err();
                     if has_left {
-                        // No key or button may stay pressed in the guest.
+                        // No key or button may stay pressed in the guest, however the viewer has left.
                         self.relay.release_all();
                     }
-                    self.relay.on_viewer_data(&typed[..read])?;
                 }
                 // Input must not wait behind a screen update on a slow link.
                 written = writer.write_buf(&mut unsent), if !unsent.is_empty() => if written.is_err() {
@@ -159,7 +163,7 @@ impl VncRelaySession {
                 unsent = self.relay.for_viewer().unwrap_or_default();
             }
         }
-        Ok(())
+        outcome
     }
 
     /// Follows the VM to its owner.
