@@ -8,14 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::{
     annotations::check_tags,
     invalid_setting::InvalidSetting,
-    limits::{NAME_MAX, SCOPE_ITEMS_MAX},
+    limits::{BRIDGE_MAX, NAME_MAX, SCOPE_ITEMS_MAX},
     text_sanitizing::clip,
     vlan::VlanTrunk,
     vm::Nic,
 };
-
-/// The longest name of a Linux network interface.
-const BRIDGE_MAX: usize = 15;
 
 /// The VMs and networks to which a role applies. The two limits are independent of each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

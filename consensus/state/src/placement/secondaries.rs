@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
-use super::VmScheduler;
+use super::{VmScheduler, needed_mib};
 use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 
 /// The nodes that could be a VM's secondary, according to the cluster state: those with all of its volumes first, then
@@ -26,7 +26,7 @@ pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Nod
     candidates.sort_by_key(|node| {
         // `false` sorts first. A secondary needs an in-sync replica of each volume (safety rule 13).
         let lacks_volume = state.unsynced_volume_on(&vm.spec, node.id).is_some();
-        let lacks_memory = scheduler.free_mib(node) < vm.spec.memory_mib;
+        let lacks_memory = scheduler.free_mib(node) < needed_mib(&vm.spec);
         let shares_rack = owner_node.is_some_and(|owner| owner.shares_rack_with(node));
         (lacks_volume, lacks_memory, shares_rack, scheduler.allocated_percent(node), node.id)
     });

@@ -3,12 +3,10 @@
 use std::{net::Ipv4Addr, str::FromStr};
 
 use pollux_probe::guest_connection::TCP_PORT;
+use pollux_state::limits::BRIDGE_MAX;
 
 use super::{ProbeAddress, ScenarioWatchedVm, value_error::ScenarioValueError};
 use crate::lab::guest_definitions::LabGuestProtection;
-
-/// Longest name of a bridge, as the kernel has it.
-const BRIDGE_MAX: usize = 15;
 
 /// A canary.
 #[derive(Clone, Debug, PartialEq, Eq)]
