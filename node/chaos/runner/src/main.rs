@@ -115,7 +115,8 @@ fn schedule(cli: &ChaosSoakCliArgs, config: &TestbedConfig) -> FaultSchedule {
     if cli.self_healing {
         let (nodes, vms) = nodes_and_vms(config);
         let file = ScenarioFile { within: LIMITS, ..ScenarioFile::default() };
-        return FaultSchedule::FaultScript(Box::new(ScenarioPlayback::new(file, cli.seed, &nodes, &vms).in_site_lab()));
+        let script = ScenarioPlayback::new(file, cli.seed, &nodes, &vms).in_site_lab(config.snapshots);
+        return FaultSchedule::FaultScript(Box::new(script));
     }
     let rounds = FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), config.nodes, config.vms);
     FaultSchedule::Random(Box::new(rounds.starting_at(cli.from)))

@@ -148,7 +148,8 @@ impl ChaosRunOptions {
         let plan =
             LabChaosRunPlan { config, time, seed, limits: file.within, out, stop: self.fail_fast, verbose: false };
         let script = ScenarioPlayback::new(file, seed, &nodes, &vms);
-        let script = if plan.config.self_healing { script.in_site_lab() } else { script.in_lab() };
+        // Snapshots need the same file systems as pools that break.
+        let script = if plan.config.self_healing { script.in_site_lab(plan.config.snapshots) } else { script.in_lab() };
         Ok((plan, FaultSchedule::FaultScript(Box::new(script))))
     }
 

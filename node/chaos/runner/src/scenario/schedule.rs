@@ -64,8 +64,9 @@ impl ScenarioPlayback {
 
     /// Configures it for a lab with racks and two links, where the seed also chooses hardware failures.
     #[must_use]
-    pub fn in_site_lab(self) -> Self {
-        Self { randomizer: self.randomizer.with_site_faults(), options: "--lab --self-healing".to_owned(), ..self }
+    pub fn in_site_lab(self, can_break_pools: bool) -> Self {
+        let randomizer = self.randomizer.with_site_faults(can_break_pools);
+        Self { randomizer, options: "--lab --self-healing".to_owned(), ..self }
     }
 
     /// Sets the options that repeat the run on real hosts.

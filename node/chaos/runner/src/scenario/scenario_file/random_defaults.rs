@@ -51,10 +51,11 @@ impl FaultRandomizer {
         self
     }
 
-    /// Enables the hardware failures.
+    /// Enables the hardware failures. Only pools with file systems of their own can break.
     #[must_use]
-    pub fn with_site_faults(mut self) -> Self {
-        self.kinds.extend(SiteFault::ALL.map(ScenarioFaultEntry::at_site));
+    pub fn with_site_faults(mut self, can_break_pools: bool) -> Self {
+        let is_possible = |fault: &SiteFault| can_break_pools || !matches!(fault, SiteFault::PoolBroken(_));
+        self.kinds.extend(SiteFault::ALL.into_iter().filter(is_possible).map(ScenarioFaultEntry::at_site));
         self
     }
 
