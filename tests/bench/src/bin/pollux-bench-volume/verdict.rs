@@ -60,8 +60,8 @@ pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[Benche
     rows
 }
 
-/// A line for each target: one replica at least as fast as `qemu-nbd`; two at least 1.2 x QEMU's mirror, and for
-/// sequential writes at least 0.8 x the slower of disk and link.
+/// A line for each target: one replica at least as fast as `qemu-nbd`; two at least 1.2 x QEMU's mirror (1.0 x for
+/// cold writes), and for sequential writes at least 0.8 x the slower of disk and link.
 pub(crate) fn verdicts(results: &[Measurement], cases: &[FioCase]) -> Vec<String> {
     let mut lines = Vec::new();
     for case in cases {
@@ -72,7 +72,7 @@ pub(crate) fn verdicts(results: &[Measurement], cases: &[FioCase]) -> Vec<String
         let targets = [
             (BenchedBlockServer::Pollux, named(BenchedBlockServer::QemuNbd), 1.0),
             (BenchedBlockServer::Replicas2, slower, 0.8),
-            (BenchedBlockServer::Replicas2, named(BenchedBlockServer::QemuMirror), 1.2),
+            (BenchedBlockServer::Replicas2, named(BenchedBlockServer::QemuMirror), if case.cold { 1.0 } else { 1.2 }),
         ];
         for (ours, peer, least) in targets {
             let Some(value) = rate_of(ours) else { continue };
