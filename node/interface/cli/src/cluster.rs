@@ -382,7 +382,7 @@ pub(crate) mod tests {
         failover     last proven: lockstep never; restart never
         answered by  n1, log applied up to 512
 
-        NAME  HEALTH  ROLE    HEARTBEAT  ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MOVES
+        NAME  HEALTH  ROLE    HEARTBEAT  ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MIGRATION
         n1    alive   leader  0ms ago    192.0.2.11:7700  10.0.2  tcg       4  8.0 GiB  yes
         n2    alive   voter   120ms ago  192.0.2.12:7700  10.0.2  tcg       4  8.0 GiB  yes
         n3    down    voter   1m35s ago  192.0.2.13:7700  10.0.2  tcg       4  8.0 GiB  yes

@@ -275,7 +275,11 @@ pub(crate) fn node_table(nodes: &[NodeView]) -> String {
             if_reported(can_migrate.to_owned()),
         ]
     });
-    table(["NAME", "HEALTH", "ROLE", "HEARTBEAT", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"], &[7, 8], rows)
+    table(
+        ["NAME", "HEALTH", "ROLE", "HEARTBEAT", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MIGRATION"],
+        &[7, 8],
+        rows,
+    )
 }
 
 /// Refusals of a daemon with their counts: `wrong cluster 2, garbage 7`.

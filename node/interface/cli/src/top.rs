@@ -123,7 +123,7 @@ fn frame(overview: &TopRefreshData, now: u64) -> String {
 
     let active: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(operation_row).collect();
     if !active.is_empty() {
-        let head = ["MOVES", "FROM", "TO", "PHASE", "SENT", "LEFT", "SPEED", "WRITTEN"];
+        let head = ["MIGRATING", "FROM", "TO", "PHASE", "SENT", "LEFT", "SPEED", "WRITTEN"];
         sections.push(table(head, &[4, 5, 6, 7], active));
     }
 
@@ -345,8 +345,8 @@ mod tests {
         n1    alive        40ms    1    256 MiB  8.0 GiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B
         n2    alive        40ms    1    256 MiB  8.0 GiB        -     -        -      -      -
 
-        MOVES  FROM  TO  PHASE       SENT     LEFT      SPEED     WRITTEN
-        db     n1    n2  copying  3.0 GiB  256 MiB  900 MiB/s  10.0 MiB/s
+        MIGRATING  FROM  TO  PHASE       SENT     LEFT      SPEED     WRITTEN
+        db         n1    n2  copying  3.0 GiB  256 MiB  900 MiB/s  10.0 MiB/s
 
         VOLUME  IN SYNC  MISSING
         data    2 of 2       0 B
