@@ -436,6 +436,11 @@ impl Backups {
         self.tasks.find(BackupTaskTerm::Vm(vm))
     }
 
+    /// The tasks that concern no VM, such as the prunes and verifications of repositories; oldest first.
+    pub fn tasks_without_vm(&self) -> impl Iterator<Item = &BackupTask> {
+        self.tasks_of(None)
+    }
+
     /// The last backup of a VM in a repository, by any job or by hand.
     #[must_use]
     pub fn last_backup(&self, vm: VmId, repository: RepositoryId) -> Option<&BackupReport> {
