@@ -21,7 +21,7 @@ use super::{
 /// They avoid `async_trait`: its lifetime bounds make the compiler prove again in each method that the whole daemon is
 /// `Sync` (ADR 0044).
 macro_rules! parts {
-    ($($about:literal $part:ident { $(
+    ($($about:literal $part:ident: $section:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)?
         ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {
@@ -34,6 +34,12 @@ macro_rules! parts {
             )* }
         )*
 
+        /// The implementation of each section of the table. One object may implement several.
+        pub trait VerbSections: Send + Sync + 'static { $(
+            #[doc = $about]
+            fn $section(&self) -> &impl $part;
+        )* }
+
         /// All parts of the table, with boxed futures for use as a trait object.
         pub trait Verbs: Send + Sync + 'static { $($(
             #[doc = $what]
@@ -41,10 +47,10 @@ macro_rules! parts {
                 -> BoxFuture<'a, Result<$answer, ApiError>>;
         )*)* }
 
-        impl<T: $($part +)* Send + Sync + 'static> Verbs for T { $($(
+        impl<T: VerbSections> Verbs for T { $($(
             fn $verb<'a>(&'a self, $($name: &'a str,)* $(request: $takes)?)
                 -> BoxFuture<'a, Result<$answer, ApiError>> {
-                Box::pin($part::$verb(self, $($name,)* $(request as $takes)?))
+                Box::pin($part::$verb(self.$section(), $($name,)* $(request as $takes)?))
             }
         )*)* }
     };

@@ -23,7 +23,7 @@ pub fn run_as<F: Future>(user: Option<UserView>, work: F) -> impl Future<Output 
 }
 
 /// Propagates this task's user to work that runs in another task.
-pub fn with_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
+pub fn inherit_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
     run_as(current(), work)
 }
 

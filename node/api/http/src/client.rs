@@ -130,7 +130,7 @@ macro_rules! after {
 
 /// Generates a method for each row of the verb table.
 macro_rules! calls {
-    ($($about:literal $part:ident { $(
+    ($($about:literal $part:ident: $section:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)?
         ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {

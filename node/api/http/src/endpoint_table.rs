@@ -9,13 +9,16 @@
 //! [`ApiCallSemantics`](crate::dispatch::ApiCallSemantics) defines the kinds. `vm/vm_after` names two client methods, of which the
 //! second long-polls. The few verbs that do not return JSON, or take their input differently, are written by hand in
 //! those three modules.
+//!
+//! A section begins with the name of its trait, and of the method of [`VerbSections`](crate::VerbSections) that returns
+//! its implementation.
 
 /// Hands the table to a macro.
 macro_rules! verbs {
     ($make:ident) => {
         $make! {
             "The cluster, its nodes, its VMs and their operations."
-            Cluster {
+            Cluster: cluster_verbs {
                 Viewer LocalRead GET "/v1/cluster" cluster() -> ClusterView, "State of the cluster, with its nodes and problems";
                 Admin Create POST "/v1/tokens" create_token(): JoinTokenRequest -> JoinTokenView, "Create a join token for a host";
                 Viewer Read GET "/v1/nodes" nodes() -> Vec<NodeView>, "All nodes";
@@ -42,7 +45,7 @@ macro_rules! verbs {
             }
 
             "Changes to existing VMs, volumes and nodes."
-            Changes {
+            Changes: changes_verbs {
                 Operator Write POST "/v1/vms/{name}/set" set_vm(name): SetVm -> VmView, "Change a VM";
                 Viewer Read GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
                 Viewer Read GET "/v1/vm-definitions" vm_definitions() -> Vec<VmDefinition>, "The definitions of all VMs";
@@ -64,7 +67,7 @@ macro_rules! verbs {
             }
 
             "VM placement."
-            Hosts {
+            Hosts: hosts_verbs {
                 Admin Write POST "/v1/cluster/healing" set_healing(): SetHaRestartMode -> HealingView, "Pause or resume automatic restarts, rebuilds and migrations";
                 Viewer Read GET "/v1/cluster/settings" settings() -> ClusterSettingsView, "The cluster's settings";
                 Admin Write POST "/v1/cluster/settings" set_settings(): SetClusterSettings -> ClusterSettingsView, "Change the cluster's settings";
@@ -83,7 +86,7 @@ macro_rules! verbs {
             }
 
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
-            Storage {
+            Storage: storage_verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
                 Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory or a device as a pool";
                 Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
@@ -107,7 +110,7 @@ macro_rules! verbs {
             }
 
             "Images, and imports whose disks the client sends."
-            Images {
+            Images: images_verbs {
                 Viewer Read GET "/v1/images" images() -> Vec<ImageView>, "All images";
                 Viewer Read GET "/v1/images/{name}" image(name) -> ImageView, "One image";
                 Operator SlowCreate POST "/v1/images" add_image(): AddImage -> ImageView, "Turn a volume or a stopped VM into an image";
@@ -121,7 +124,7 @@ macro_rules! verbs {
             }
 
             "Snapshots."
-            Snapshots {
+            Snapshots: snapshots_verbs {
                 Viewer LocalRead GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
                 Operator SlowCreate POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
                 Admin Write POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
@@ -130,7 +133,7 @@ macro_rules! verbs {
             }
 
             "Backup repositories."
-            Repositories {
+            Repositories: repositories_verbs {
                 Viewer Read GET "/v1/repositories" repositories() -> Vec<RepositoryView>, "All backup repositories";
                 Admin SlowCreate POST "/v1/repositories" add_repository(): AddRepository -> RepositoryCheckView, "Create a repository, or add an existing one with its recovery key";
                 Admin SlowWrite POST "/v1/repositories/{name}/set" set_repository(name): SetRepository -> RepositoryCheckView, "Change the settings of a repository";
@@ -147,7 +150,7 @@ macro_rules! verbs {
             }
 
             "Backups, restores and their tasks."
-            Backups {
+            Backups: backups_verbs {
                 Operator Start POST "/v1/backups" create_backup(): CreateBackup -> BackupTaskView, "Back up a VM";
                 Viewer SlowQuery GET "/v1/repositories/{name}/backups" backups(name) -> Vec<BackupView>, "All backups in a repository, oldest first";
                 Viewer SlowQuery GET "/v1/repositories/{name}/vms/{vm}/backups" vm_backups(name, vm) -> Vec<BackupView>, "The backups of one VM, oldest first";
@@ -161,7 +164,7 @@ macro_rules! verbs {
             }
 
             "Backup jobs. Their retention policies delete backups, so only admins change them."
-            BackupJobs {
+            BackupJobs: backup_jobs_verbs {
                 Viewer LocalRead GET "/v1/backup-jobs" backup_jobs() -> Vec<BackupJobView>, "All backup jobs";
                 Admin Create POST "/v1/backup-jobs" create_backup_job(): CreateBackupJob -> BackupJobView, "Create a backup job";
                 Viewer Query POST "/v1/backup-job-plans" plan_backup_job(): CreateBackupJob -> BackupJobView, "Dry run of creating a backup job; `vms` may be omitted";
@@ -171,7 +174,7 @@ macro_rules! verbs {
             }
 
             "Deleted VMs and volumes."
-            RecycleBin {
+            RecycleBin: recycle_bin_verbs {
                 Viewer Read GET "/v1/deleted" deleted() -> RecycleBinView, "The VMs and volumes that can be undeleted";
                 Admin Write POST "/v1/deleted/vms/{name}/undelete" undelete_vm(name): Undelete -> VmView, "Undelete a VM with its volumes";
                 Admin Write POST "/v1/deleted/volumes/{name}/undelete" undelete_volume(name): Undelete -> VolumeView, "Undelete a volume";
@@ -179,14 +182,14 @@ macro_rules! verbs {
             }
 
             "CPU, memory, disk and network usage."
-            ResourceUsage {
+            ResourceUsage: resource_usage_verbs {
                 Viewer LocalRead GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
                 Viewer LocalRead GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<ResourceUsageSample>, "Usage of a host in the last hour, oldest first";
                 Viewer LocalRead GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<ResourceUsageSample>, "Usage of a VM in the last hour, oldest first";
             }
 
             "Remote users."
-            Users {
+            Users: users_verbs {
                 Viewer LocalRead GET "/v1/access" access() -> RemoteAccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
                 Admin Read GET "/v1/users" users() -> Vec<UserView>, "All users";
                 Admin Create POST "/v1/users" add_user(): AddUser -> IssuedUserKeyView, "Add a user; the first one enables the HTTPS API";
@@ -196,14 +199,14 @@ macro_rules! verbs {
             }
 
             "Quotas on the VMs and volumes that have a tag."
-            Quotas {
+            Quotas: quotas_verbs {
                 Viewer Read GET "/v1/quotas" quotas() -> Vec<QuotaView>, "All quotas, with their usage";
                 Admin Write POST "/v1/quotas/{name}" set_quota(name): SetQuota -> QuotaView, "Set or replace the quota of a tag";
                 Admin Write DELETE "/v1/quotas/{name}" remove_quota(name) -> QuotaView, "Remove the quota of a tag";
             }
 
             "Sign-in through an OpenID provider."
-            SingleSignOn {
+            SingleSignOn: single_sign_on_verbs {
                 Admin Read GET "/v1/sso" single_sign_on() -> SingleSignOnView, "The OpenID provider, and the roles of its groups";
                 Admin Write POST "/v1/sso" set_provider(): SetOidcProvider -> SingleSignOnView, "Set the OpenID provider";
                 Admin Write DELETE "/v1/sso" remove_provider() -> SingleSignOnView, "Disable single sign-on";
@@ -212,7 +215,7 @@ macro_rules! verbs {
             }
 
             "Notifications by mail and webhook."
-            Notifications {
+            Notifications: notifications_verbs {
                 Admin Read GET "/v1/notifications" channels() -> Vec<NotifyChannelView>, "All notification channels";
                 Admin Create POST "/v1/notifications" add_channel(): AddNotifyChannel -> NotifyChannelView, "Add a notification channel";
                 Admin SlowWrite POST "/v1/notifications/{name}/test" test_channel(name) -> NotifyChannelView, "Send a test message from the responding node";
@@ -220,7 +223,7 @@ macro_rules! verbs {
             }
 
             "Fault injection."
-            Chaos {
+            Chaos: chaos_verbs {
                 Viewer LocalRead GET "/v1/chaos" chaos() -> ChaosView, "The fault injection permission, and the active fault";
                 Admin Write POST "/v1/chaos/allow" allow_faults(): AllowFaults -> ChaosView, "Allow fault injection";
                 Admin Query POST "/v1/chaos/forecast" forecast_fault(): InjectFault -> FaultForecast, "Dry run of an injected fault";

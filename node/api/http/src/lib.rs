@@ -35,7 +35,7 @@ mod unix_socket_listener;
 
 pub use backend::{
     ApiBackend, BackupJobs, Backups, Changes, Chaos, Cluster, Hosts, Images, Notifications, Quotas, RecycleBin,
-    Repositories, ResourceUsage, SignIn, SingleSignOn, Snapshots, Storage, Users, Verbs,
+    Repositories, ResourceUsage, SignIn, SingleSignOn, Snapshots, Storage, Users, VerbSections, Verbs,
 };
 pub use dispatch::{ErrorResponse, HandlerResult, blocking, read};
 pub use limited_users::is_open_to_limited_users;

@@ -45,7 +45,7 @@ macro_rules! text {
 
 /// Generates a [`ApiRoute`] for each row of the table.
 macro_rules! routes {
-    ($($about:literal $part:ident { $(
+    ($($about:literal $part:ident: $section:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)?
         ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {

@@ -29,27 +29,25 @@ use pollux_state::{
 
 use self::target::FaultTarget;
 use crate::{
-    api_helpers::{DaemonApiService, refusal_error},
+    api_errors::refusal_error,
     name_lookup::find_node,
-    peers::{
-        rpc::{InjectFaultRpcRequest, ask},
-        rpc_client,
-    },
+    peers::rpc::{InjectFaultRpcRequest, ask},
+    services::ChaosService,
 };
 
 pub(crate) use apply_fault::check_injectable;
 pub(crate) use injector::{inject_local, run_injector};
 pub(crate) use restart_delay::delay_startup;
 
-impl Chaos for DaemonApiService {
+impl Chaos for ChaosService {
     async fn chaos(&self) -> Result<ChaosView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         Ok(view(&state, host_ms()))
     }
 
     /// Commits a time-limited permission to inject faults. Without one, the log accepts no fault.
     async fn allow_faults(&self, request: AllowFaults) -> Result<ChaosView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let nodes = permitted_nodes(&state, &request)?;
         let kinds: BTreeSet<chaos::FaultKind> = match &*request.faults {
             // A host reset also kills everything else on the host, so a permission must name it (`is_opt_in`).
@@ -59,13 +57,13 @@ impl Chaos for DaemonApiService {
         // This is the host's clock, because an injected clock fault shifts the daemon's.
         let until = host_ms().saturating_add(request.for_s.saturating_mul(1_000));
         let AllowFaults { at_most: count, operator, .. } = request;
-        self.propose(ChaosCommand::AllowFaults { until, nodes, kinds, count, operator }.into()).await?;
-        Ok(view(&self.applied(), host_ms()))
+        self.cluster.propose(ChaosCommand::AllowFaults { until, nodes, kinds, count, operator }.into()).await?;
+        Ok(view(&self.cluster.applied(), host_ms()))
     }
 
     /// Predicts what a fault would do to each VM, and reports what would prevent it. Injects nothing.
     async fn forecast_fault(&self, request: InjectFault) -> Result<FaultForecast, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let target = FaultTarget::resolve(&state, &request)?;
         let mut prediction = self.assess_fault(&state, target, &request).await?;
 
@@ -73,7 +71,7 @@ impl Chaos for DaemonApiService {
         let permission = state.chaos.permission_at(host_ms()).map_or(OpId([0; 16]), |permission| permission.id);
         // An unresponsive node is already reported as a cluster problem.
         let rpc = ask::CheckFault(fault_request(&state, target, &request, permission)?);
-        let response = rpc_client::query(&self.0, target.node.id, rpc).await;
+        let response = self.peers.query(target.node.id, rpc).await;
         prediction.impossible = response.and_then(Result::err).map(|error| Problem {
             subjects: *error.subjects,
             ..Problem::new(ProblemCode::FaultImpossible, error.message, error.todo)
@@ -83,7 +81,7 @@ impl Chaos for DaemonApiService {
 
     /// Injects a fault, if a permission is in force and the user has accepted every problem that it meets or causes.
     async fn inject_fault(&self, request: InjectFault) -> Result<FaultView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let target = FaultTarget::resolve(&state, &request)?;
         let Some(permission) = state.chaos.permission_at(host_ms()) else {
             return Err(refusal_error(&Refusal::Fault(FaultRefusal::NotAllowed)));
@@ -93,14 +91,14 @@ impl Chaos for DaemonApiService {
 
         let order = fault_request(&state, target, &request, permission.id)?;
         // The affected node proposes the fault itself, so no RPC can cause one that the log has not accepted.
-        rpc_client::inject(&self.0, target.node.id, order).await
+        self.peers.inject_fault(target.node.id, order).await
     }
 
     async fn abort_faults(&self, request: AbortChaosRequest) -> Result<ChaosView, ApiError> {
         // The fault itself may make the log unreachable.
-        self.0.faults.abort();
-        self.propose(ChaosCommand::AbortFaults { operator: request.operator }.into()).await?;
-        Ok(view(&self.applied(), host_ms()))
+        self.active_fault.abort();
+        self.cluster.propose(ChaosCommand::AbortFaults { operator: request.operator }.into()).await?;
+        Ok(view(&self.cluster.applied(), host_ms()))
     }
 }
 

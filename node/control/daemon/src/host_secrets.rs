@@ -10,10 +10,9 @@ use pollux_state::{ClusterState, backup::SecretsId, notifications::Secret};
 use tokio::time::sleep;
 
 use crate::{
-    api_helpers::{DaemonApiService, reject_on_witness},
-    daemon_context::DaemonContext,
-    peers::{rpc::ask, rpc_client},
+    peers::rpc::ask,
     secret_files,
+    services::{AccessService, HostSecretService},
 };
 
 const SYNCHRONIZE_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,48 +20,48 @@ const SYNCHRONIZE_INTERVAL: Duration = Duration::from_secs(10);
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The secret of this name, if this host has it.
-pub(crate) async fn local(daemon: &DaemonContext, id: SecretsId) -> Option<Secret> {
-    secret_files::read(daemon.dir.secrets(), id).await
+pub(crate) async fn local(service: &HostSecretService, id: SecretsId) -> Option<Secret> {
+    secret_files::read(service.dir.secrets(), id).await
 }
 
 /// Stores a secret that another host has got.
-pub(crate) async fn accept(daemon: &DaemonContext, id: SecretsId, secret: Secret) -> Result<(), ApiError> {
-    reject_on_witness(daemon, "store a password or the URL of a webhook")?;
-    secret_files::write(daemon.dir.secrets(), id, secret, "a secret").await
+pub(crate) async fn accept(service: &HostSecretService, id: SecretsId, secret: Secret) -> Result<(), ApiError> {
+    service.cluster.reject_on_witness("store a password or the URL of a webhook")?;
+    secret_files::write(service.dir.secrets(), id, secret, "a secret").await
 }
 
 /// Stores a new secret on all hosts that respond, and returns its name. The first alert may be about this host's death.
-pub(crate) async fn store(daemon: &DaemonContext, secret: Secret) -> Result<SecretsId, ApiError> {
+pub(crate) async fn store(service: &HostSecretService, secret: Secret) -> Result<SecretsId, ApiError> {
     // The name goes into the log, which witnesses have too. It is random, so it reveals nothing about the secret.
     let mut random = [0; 8];
-    daemon.minter().fill(&mut random);
+    service.cluster.ids.fill(&mut random);
     let id = SecretsId(u64::from_le_bytes(random));
-    accept(daemon, id, secret.clone()).await?;
+    accept(service, id, secret.clone()).await?;
 
-    let state = daemon.applied();
-    let others = state.hosts().filter(|host| host.id != daemon.identity.node());
+    let state = service.cluster.applied();
+    let others = state.hosts().filter(|host| host.id != service.cluster.identity.node());
     // A host that misses this fetches it later.
-    join_all(others.map(|host| rpc_client::query(daemon, host.id, ask::StoreHostSecret(id, secret.clone())))).await;
+    join_all(others.map(|host| service.peers.query(host.id, ask::StoreHostSecret(id, secret.clone())))).await;
     Ok(id)
 }
 
 /// A secret, from this host or from another.
-pub(crate) async fn fetch(daemon: &DaemonContext, id: SecretsId) -> Result<Secret, ApiError> {
-    if let Some(secret) = local(daemon, id).await {
+pub(crate) async fn fetch(service: &HostSecretService, id: SecretsId) -> Result<Secret, ApiError> {
+    if let Some(secret) = local(service, id).await {
         return Ok(secret);
     }
     // A witness must never hold secrets. That is the reason why they are kept out of the log.
-    reject_on_witness(daemon, "use a password or the URL of a webhook")?;
+    service.cluster.reject_on_witness("use a password or the URL of a webhook")?;
 
     let found =
-        secret_files::ask_other_hosts(daemon, |node| rpc_client::query(daemon, node, ask::HostSecret(id))).await;
+        secret_files::ask_other_hosts(&service.cluster, |node| service.peers.query(node, ask::HostSecret(id))).await;
     let secret = found.ok_or_else(|| {
         ApiError::new(ErrorCode::NodeUnreachable, "no reachable host has its password or URL")
             .hint("start the host that got it, or give it again")
     })?;
 
     // A full disk must not stop the alert about it.
-    if let Err(error) = secret_files::write(daemon.dir.secrets(), id, secret.clone(), "a secret").await {
+    if let Err(error) = secret_files::write(service.dir.secrets(), id, secret.clone(), "a secret").await {
         tracing::warn!(%error, "the secret has to be fetched again next time");
     }
     Ok(secret)
@@ -75,24 +74,23 @@ fn needed(state: &ClusterState) -> BTreeSet<SecretsId> {
 }
 
 /// Fetches the secrets that the state names, and deletes the others. Never returns.
-pub(crate) async fn synchronize(api: &DaemonApiService) {
-    let daemon = &*api.0;
+pub(crate) async fn synchronize(service: &HostSecretService, access: &AccessService) {
     loop {
         sleep(SYNCHRONIZE_INTERVAL).await;
-        let state = daemon.applied();
+        let state = service.cluster.applied();
         // A witness holds no secrets.
-        if state.nodes.get(&daemon.identity.node()).is_none_or(|node| node.witness) {
+        if state.nodes.get(&service.cluster.identity.node()).is_none_or(|node| node.witness) {
             continue;
         }
         // An earlier version may have put the client secret of single sign-on into the log. This moves it to a file.
-        if let Err(error) = Box::pin(api.move_client_secret()).await {
+        if let Err(error) = Box::pin(access.move_client_secret()).await {
             tracing::debug!(%error, "the client secret stays in the log for now");
         }
 
-        let needed = needed(&daemon.applied());
+        let needed = needed(&service.cluster.applied());
         // Only a current state may delete files: an older one may not name a new secret yet.
-        if daemon.consensus.since_leader_contact().is_some_and(|silence| silence < LEADER_SILENCE_MAX) {
-            let directory = daemon.dir.secrets();
+        if service.cluster.consensus.since_leader_contact().is_some_and(|silence| silence < LEADER_SILENCE_MAX) {
+            let directory = service.dir.secrets();
             let paths = needed.iter().map(|id| secret_files::path(&directory, *id)).collect();
             // It fails only at shutdown.
             let _ = blocking(move || secret_files::delete_unused(&directory, &paths)).await;
@@ -100,7 +98,7 @@ pub(crate) async fn synchronize(api: &DaemonApiService) {
 
         // Fetches them ahead of time, since the hosts that have a secret may be down when it is needed.
         for id in needed {
-            if let Err(error) = fetch(daemon, id).await {
+            if let Err(error) = fetch(service, id).await {
                 tracing::debug!(%error, "cannot get a secret");
             }
         }

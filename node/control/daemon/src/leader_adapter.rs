@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::BoxFuture;
 use pollux_api::{BLACKOUT_MS_DEFAULT, MigrateVm, MigrationStorageMode};
 use pollux_healing::{Observations, balance::CpuLoad};
-use pollux_http::Cluster as _;
 use pollux_leader::{AutomaticMigration, LeaderContext, NodeHealthMap};
 use pollux_raft::Consensus;
 use pollux_state::{
@@ -19,63 +18,67 @@ use pollux_state::{
 use pollux_wire::rpc_error_codes::BoxError;
 
 use crate::{
-    api_helpers::{self, DaemonApiService},
-    peers::{rpc::ask, rpc_client},
+    cluster_handle::ClusterHandle,
+    peers::{rpc::ask, rpc_client::PeerClient},
+    services::{HealingService, VmService},
     storage::StorageMigrationOptions,
     vms::secondary_candidates,
 };
 
-impl LeaderContext for DaemonApiService {
+/// The services that the leader's tasks use.
+pub(crate) struct LeaderAdapter {
+    pub(crate) cluster: Arc<ClusterHandle>,
+    pub(crate) peers: Arc<PeerClient>,
+    pub(crate) healing: Arc<HealingService>,
+    pub(crate) vms: Arc<VmService>,
+}
+
+impl LeaderContext for LeaderAdapter {
     fn node(&self) -> NodeId {
-        self.0.identity.node()
+        self.cluster.identity.node()
     }
 
     fn consensus(&self) -> &Consensus {
-        &self.0.consensus
+        &self.cluster.consensus
     }
 
     fn now(&self) -> UnixMs {
-        self.0.wall.now()
+        self.cluster.wall.now()
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        api_helpers::proposal(&self.0, self.0.minter().next_id(), command)
+        self.cluster.proposal(command)
     }
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
-        Box::pin(async move { self.propose(command).await.map(drop).map_err(BoxError::from) })
+        Box::pin(async move { self.cluster.propose(command).await.map(drop).map_err(BoxError::from) })
     }
 
     fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
-        Box::pin(self.state())
+        Box::pin(self.cluster.current_state())
     }
 
     fn read_health(&self) -> BoxFuture<'_, NodeHealthMap> {
-        Box::pin(self.health())
+        Box::pin(self.cluster.health())
     }
 
     fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>> {
-        Box::pin(async move {
-            match rpc_client::query(&self.0, on, ask::CanRun(spec.clone())).await {
-                Some(blockers) => blockers.into_iter().next().map(|first| first.what),
-                None => Some("the node does not respond".to_owned()),
-            }
-        })
+        Box::pin(self.vms.start_blocker(on, spec))
     }
 
     fn cut_off_bridges<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, BTreeSet<String>> {
-        Box::pin(async move { rpc_client::check_uplinks(&self.0, on, spec).await.cut_off.into_keys().collect() })
+        Box::pin(self.vms.cut_off_bridges(on, spec))
     }
 
     fn observe_storage<'a>(&'a self, state: &'a ClusterState, seen: &'a mut Observations) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let pools = self.pool_reports(state, seen).await;
-            self.add_storage(state, &pools, seen).await;
+            let pools = self.healing.pool_reports(state, seen).await;
+            self.healing.add_storage_observations(state, &pools, seen).await;
         })
     }
 
     fn cpu_load<'a>(&'a self, state: &'a ClusterState, seen: &'a Observations) -> BoxFuture<'a, CpuLoad> {
-        Box::pin(self.measure_cpu(state, seen))
+        Box::pin(self.healing.measure_cpu(state, seen))
     }
 
     /// Commits a migration that the leader has planned by itself, after the same checks as for a user's. `trigger` is
@@ -83,8 +86,8 @@ impl LeaderContext for DaemonApiService {
     fn migrate_automatically(&self, migration: AutomaticMigration) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             let AutomaticMigration { vm, from, to, trigger, is_urgent } = migration;
-            let state = self.state().await;
-            let health = self.health().await;
+            let state = self.cluster.current_state().await;
+            let health = self.cluster.health().await;
             // The plan was made from an earlier state. It is void if the VM has since left `from`.
             let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == from));
             let outdated = "the VM has left its host, or the target was removed";
@@ -95,7 +98,7 @@ impl LeaderContext for DaemonApiService {
             let is_remote = is_urgent && state.unsynced_volume_on(&vm.spec, to.id).is_some();
             let storage = if is_remote { MigrationStorageMode::RemoteStorage } else { MigrationStorageMode::Auto };
             let storage_options = StorageMigrationOptions { storage, pool: None, is_automatic: true };
-            let along = self.checker(&state, &health).check_migration(vm, to, &storage_options).await?;
+            let along = self.vms.preflight_checker(&state, &health).check_migration(vm, to, &storage_options).await?;
 
             let options = MigrationOptions {
                 blackout_ms_max: BLACKOUT_MS_DEFAULT,
@@ -107,7 +110,7 @@ impl LeaderContext for DaemonApiService {
             // `along` are the volumes that migrate with the VM. With `expect`, the log refuses if its owner has
             // changed.
             let command = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along };
-            self.propose_because(command.into(), Some(trigger)).await?;
+            self.cluster.propose_because(command.into(), Some(trigger)).await?;
             Ok(())
         })
     }
@@ -121,7 +124,8 @@ impl LeaderContext for DaemonApiService {
         health: &'a NodeHealthMap,
     ) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            let blockers = secondary_candidates::secondary_blockers(self.checker(state, health), vm, on).await;
+            let blockers =
+                secondary_candidates::secondary_blockers(self.vms.preflight_checker(state, health), vm, on).await;
             blockers.into_iter().next().map(|first| first.what)
         })
     }
@@ -136,13 +140,14 @@ impl LeaderContext for DaemonApiService {
         health: &'a NodeHealthMap,
     ) -> BoxFuture<'a, Vec<VolumeMigratingWithVm>> {
         Box::pin(async move {
-            let found = secondary_candidates::plan_replacement(self.checker(state, health), vm, from).await;
+            let found =
+                secondary_candidates::plan_replacement(self.vms.preflight_checker(state, health), vm, from).await;
             found.map(|(_, moves)| moves).unwrap_or_default()
         })
     }
 
     fn retained_memory(&self, vm: VmId, on: NodeId) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(async move { rpc_client::query(&self.0, on, ask::RetainedMemory(vm)).await.flatten() })
+        Box::pin(async move { self.peers.query(on, ask::RetainedMemory(vm)).await.flatten() })
     }
 
     fn migration_target<'a>(
@@ -153,10 +158,10 @@ impl LeaderContext for DaemonApiService {
         vm: &'a Vm,
         from: NodeId,
     ) -> BoxFuture<'a, Result<NodeId, BoxError>> {
-        Box::pin(async move { Ok(self.checker(state, health).choose_target(scheduler, vm, from).await?) })
+        Box::pin(async move { Ok(self.vms.preflight_checker(state, health).choose_target(scheduler, vm, from).await?) })
     }
 
     fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {
-        Box::pin(async move { self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from) })
+        Box::pin(async move { self.vms.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from) })
     }
 }

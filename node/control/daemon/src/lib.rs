@@ -9,26 +9,30 @@
 //! ```
 //!
 //! **In:** user requests ([`pollux_http::ApiBackend`]) and RPCs from other daemons. **Out:** proposals, responses and
-//! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops.
+//! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops. Each domain has a
+//! service; `services.rs` shows which of them calls which.
 //!
 //! It must never depend on the CLI: the binary passes in its settings ([`DaemonRunConfig`]).
 
 mod access;
-mod api_handlers;
-mod api_helpers;
+mod api_dispatch;
+mod api_errors;
 mod backups;
 mod chaos;
+mod cluster_handle;
 mod cluster_log;
-mod daemon_context;
+mod daemon;
 mod deletion;
 mod error;
 mod healing;
+mod host_paths;
 mod host_secrets;
 mod images;
 mod jobs;
 mod leader_adapter;
 mod lifecycle;
 mod lists;
+mod local_runtime;
 mod metrics;
 mod monitoring;
 mod name_list_format;
@@ -36,9 +40,11 @@ mod name_lookup;
 mod node_backups;
 mod nodes;
 mod notifications;
+mod operations;
 mod peers;
 mod recycle_bin;
 mod secret_files;
+mod services;
 mod snapshots;
 mod storage;
 mod streamed_import;

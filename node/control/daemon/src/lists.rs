@@ -7,19 +7,20 @@ use pollux_http::blocking;
 use pollux_state::{ClusterState, event::ClusterEvent, id::NodeId};
 
 use crate::{
-    api_helpers::{DaemonApiService, READ_MS_MAX},
+    cluster_handle::READ_MS_MAX,
     name_lookup::{find_node, find_vm},
     peers::{rpc::VmRuntimeStatus, status_queries::StatusQuery},
+    services::{MonitoringService, VmService, VolumeService},
     storage,
     views::ApiViewBuilder,
     visibility,
 };
 
-impl DaemonApiService {
+impl VmService {
     /// One page of the VMs that the caller may see. The list grows with the cluster, so the work runs on blocking
     /// threads: the async runtime also serves heartbeats and guest traffic.
     pub(crate) async fn list_vms(&self, query: &ListQuery) -> Result<Vec<VmView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let query = query.clone();
         let node = node_filter(&state, query.node.as_deref())?;
 
@@ -34,8 +35,8 @@ impl DaemonApiService {
         .await?;
 
         // Only a VM's node knows what its guest is doing. The nodes are asked about this page alone.
-        let mut live = status_query.send(&self.0).await;
-        let consensus = self.consensus().status();
+        let mut live = status_query.send(&self.peers).await;
+        let consensus = self.cluster.consensus.status();
         blocking(move || {
             let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: None };
             let vms = ids.iter().filter_map(|id| state.vms.get(id));
@@ -47,13 +48,15 @@ impl DaemonApiService {
         })
         .await
     }
+}
 
+impl VolumeService {
     /// One page of the volumes that the caller may see. The list grows with the cluster, so the work runs on blocking
     /// threads: the async runtime also serves heartbeats and guest traffic.
     pub(crate) async fn list_volumes(&self, query: &ListQuery) -> Result<Vec<VolumeView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let query = query.clone();
-        let down = self.down().await;
+        let down = self.cluster.down_nodes().await;
         let node = node_filter(&state, query.node.as_deref())?;
         let listed = state.clone();
         // Nodes that are down are not asked for the status of their volumes: the list would wait for their timeout.
@@ -72,24 +75,26 @@ impl DaemonApiService {
         })
         .await?;
 
-        let live = status_query.send(&self.0).await;
+        let live = status_query.send(&self.peers).await;
         blocking(move || {
             let volumes = ids.iter().filter_map(|id| state.volumes.get(id));
             volumes.map(|volume| storage::views::volume(&state, volume, &down, live.get(&volume.id))).collect()
         })
         .await
     }
+}
 
+impl MonitoringService {
     /// The events that match `query`. Its cursor, `after`, is the number of the last event that the client has seen.
     pub(crate) async fn list_events(&self, query: &EventsQuery) -> Result<EventsView, ApiError> {
-        let mut state = self.applied();
+        let mut state = self.cluster.applied();
         // This node may briefly lag the one that issued the cursor. One linearizable read distinguishes that from
         // another cluster's cursor, which would block until this cluster had as many events. Ordinary long polls skip
         // the read.
         if let Some(after) = query.after.filter(|after| *after > state.last_event)
-            && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
+            && self.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
         {
-            state = self.applied();
+            state = self.cluster.applied();
             if after > state.last_event {
                 let message = format!("event {after} does not exist: the newest event is {}", state.last_event);
                 return Err(ApiError::new(ErrorCode::FailedPrecondition, message)
@@ -97,7 +102,7 @@ impl DaemonApiService {
             }
         }
         let query = query.clone();
-        let consensus = self.consensus().status();
+        let consensus = self.cluster.consensus.status();
         blocking(move || {
             let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: None };
             select_events(&state, &query, |event| builder.event(event))

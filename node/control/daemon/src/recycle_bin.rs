@@ -1,21 +1,18 @@
 //! API handlers for deleted VMs and volumes (ADR 0056).
 
 use pollux_api::{ApiError, DeletedView, ErrorCode, RecycleBinView, Undelete, VmView, VolumeView};
-use pollux_http::{RecycleBin, Storage as _, caller::with_caller};
+use pollux_http::{RecycleBin, caller::inherit_caller};
 use pollux_state::{
     ClusterState, Command, RecycleBinCommand, feature_level::BACKUPS_SINCE, limits::UNDELETE_MS, recycle_bin::Deleted,
     vm::Vm, volume::Volume,
 };
 
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands},
-    name_list_format::derived_volume_name,
-};
+use crate::{name_list_format::derived_volume_name, services::RecycleBinService};
 
-impl RecycleBin for DaemonApiService {
+impl RecycleBin for RecycleBinService {
     /// Lists the deleted VMs and volumes that can still be brought back, oldest first.
     async fn deleted(&self) -> Result<RecycleBinView, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         // The recycle bin came with the same level as backups. Below it, every deletion is final.
         if state.level < BACKUPS_SINCE {
             return Err(ApiError::new(
@@ -51,54 +48,56 @@ impl RecycleBin for DaemonApiService {
 
     /// Brings back the most recently deleted VM of this name with its volumes, under a new name if one is given.
     async fn undelete_vm(&self, name: &str, request: Undelete) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let named = state.recycle_bin.vms.values().filter(|entry| entry.object.spec.name == name);
         let vm = newest(named).ok_or_else(|| not_deleted(ErrorCode::VmNotFound, "VM", name).vm(name))?;
         let new = request.name.unwrap_or_else(|| name.to_owned());
 
         // A dry run first, so that a taken name does not leave half a VM.
         let steps = self.undelete_steps(&state, vm, &new);
-        dry_run_commands(&self.0, &state, &steps).map_err(suggest_renaming)?;
+        self.cluster.dry_run(&state, &steps).map_err(suggest_renaming)?;
 
         // The steps run detached, so they continue if the client leaves.
-        let api = Self(self.0.clone());
+        let service = self.clone();
         let undelete = Box::pin(async move {
             for step in steps {
-                api.propose(step).await?;
+                service.cluster.propose(step).await?;
             }
-            api.vm_view_by_name(&new).await
+            service.vms.vm_view_by_name(&new).await
         });
         let interrupted = || {
             Err(ApiError::unknown("the daemon is stopping")
                 .hint("see `pollux vm list`, and repeat the command if necessary"))
         };
-        // `with_caller` keeps the user's name and limits on the entries that the other task proposes.
-        self.worker()?.run_detached(with_caller(undelete)).await.unwrap_or_else(interrupted)
+        // `inherit_caller` keeps the user's name and limits on the entries that the other task proposes.
+        self.local.require_volumes()?.run_detached(inherit_caller(undelete)).await.unwrap_or_else(interrupted)
     }
 
     async fn undelete_volume(&self, name: &str, request: Undelete) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let volume = newest(volumes_named(&state, name))
             .ok_or_else(|| not_deleted(ErrorCode::VolumeNotFound, "volume", name).volume(name))?;
         let new = request.name.unwrap_or_else(|| name.to_owned());
-        self.propose(RecycleBinCommand::UndeleteVolume { volume: volume.id, name: new.clone() }.into())
+        self.cluster
+            .propose(RecycleBinCommand::UndeleteVolume { volume: volume.id, name: new.clone() }.into())
             .await
             .map_err(suggest_renaming)?;
-        self.volume(&new).await
+        self.volumes.volume(&new).await
     }
 
     /// Deletes for good every volume of this name in the recycle bin. There may be several, as names can be reused.
     async fn purge_volume(&self, name: &str) -> Result<RecycleBinView, ApiError> {
-        let volumes: Vec<_> = volumes_named(&*self.state().await, name).map(|entry| entry.object.id).collect();
+        let volumes: Vec<_> =
+            volumes_named(&*self.cluster.current_state().await, name).map(|entry| entry.object.id).collect();
         if volumes.is_empty() {
             return Err(not_deleted(ErrorCode::VolumeNotFound, "volume", name).volume(name));
         }
-        self.propose(RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into()).await?;
+        self.cluster.propose(RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into()).await?;
         self.deleted().await
     }
 }
 
-impl DaemonApiService {
+impl RecycleBinService {
     /// The commands that bring back a VM's volumes, and then the VM as `new_name`.
     fn undelete_steps(&self, state: &ClusterState, vm: &Vm, new_name: &str) -> Vec<Command> {
         let is_renamed = new_name != vm.spec.name;
@@ -121,7 +120,8 @@ impl DaemonApiService {
 
         // Under another name it is meant to exist beside its successor, which may be a restored backup of it.
         // A NIC uses its spare address only if another VM has taken its old one.
-        let spare_macs = if is_renamed { vm.spec.nics.iter().map(|_| self.new_mac()).collect() } else { Vec::new() };
+        let spare_macs =
+            if is_renamed { vm.spec.nics.iter().map(|_| self.vms.new_mac()).collect() } else { Vec::new() };
         steps.push(RecycleBinCommand::UndeleteVm { vm: vm.id, name: new_name.to_owned(), home, spare_macs }.into());
         steps
     }

@@ -17,7 +17,7 @@ use pollux_state::{backup::SecretsId, id::NodeId};
 use pollux_state_dir::dir;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::daemon_context::DaemonContext;
+use crate::cluster_handle::ClusterHandle;
 
 /// The age at which a file that nothing needs is deleted. A new one is written before its entry commits.
 const UNUSED_AFTER: Duration = Duration::from_secs(120);
@@ -56,12 +56,12 @@ pub(crate) async fn write<T: Serialize + Send + 'static>(
 
 /// The first reply of another host that has the secrets.
 pub(crate) async fn ask_other_hosts<T, F: Future<Output = Option<Option<T>>>>(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     ask: impl Fn(NodeId) -> F,
 ) -> Option<T> {
-    let state = daemon.applied();
+    let state = cluster.applied();
     let others = state.hosts().map(|node| node.id).filter(|node| !state.availability.down.contains(node));
-    let others: Vec<_> = others.filter(|node| *node != daemon.identity.node()).collect();
+    let others: Vec<_> = others.filter(|node| *node != cluster.identity.node()).collect();
     // `ask` yields `None` if a host does not respond, and `Some(None)` if it lacks the secrets. Both are skipped.
     let replies = stream::iter(others).map(ask).buffer_unordered(QUERIES_MAX);
     Box::pin(replies.filter_map(|reply| std::future::ready(reply.flatten()))).next().await

@@ -8,7 +8,7 @@ use pollux_api::{
     ApiError, CloneSnapshot, ErrorCode, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView,
     Subjects,
 };
-use pollux_http::{ApiBackend as _, Snapshots, caller::with_caller};
+use pollux_http::{Snapshots, caller::inherit_caller};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
     annotations::Annotations,
@@ -21,25 +21,26 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, reject_on_witness, starting_error, wait_applied},
+    api_errors::starting_error,
     name_list_format::derived_volume_name,
     name_lookup::find_vm,
-    peers::{rpc::SnapshotVolumesRpcRequest, rpc_client},
+    peers::rpc::SnapshotVolumesRpcRequest,
+    services::SnapshotService,
     storage::{discard_volumes, find_volume, usage_on},
     vms::clone_identity::{self, CloneIdentity},
 };
 
 pub(crate) use capture::{hold, release, take, wait_cloned, wait_settled};
 
-impl Snapshots for DaemonApiService {
+impl Snapshots for SnapshotService {
     async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
-        Ok(views(&self.applied()))
+        Ok(views(&self.cluster.applied()))
     }
 
     async fn take_snapshot(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
         // Without a quorum, holding a stopped VM's volumes would wait forever.
-        self.ensure_current().await?;
-        let state = self.applied();
+        self.cluster.ensure_current().await?;
+        let state = self.cluster.applied();
         if state.level < SNAPSHOTS_SINCE {
             let message = "some nodes run an older version that does not support snapshots";
             return Err(ApiError::new(ErrorCode::UpgradeRequired, message)
@@ -57,14 +58,14 @@ impl Snapshots for DaemonApiService {
         // A running VM's owner must pause the guest. Otherwise this node holds the volumes itself.
         let owner = vm.and_then(|vm| vm.phase.owner());
         if owner.is_none() {
-            reject_on_witness(&self.0, "snapshot volumes that no running VM uses")?;
+            self.cluster.reject_on_witness("snapshot volumes that no running VM uses")?;
         }
         let running_vm = if owner.is_some() { vm.map(|vm| vm.id) } else { None };
         let volumes = volumes.iter().map(|volume| volume.id).collect();
         let snapshot = SnapshotVolumesRpcRequest { vm: running_vm, volumes, label: request.name.clone(), pools };
         let taken = match owner {
-            Some(owner) => rpc_client::take_snapshot(&self.0, owner.node, snapshot).await,
-            None => take(&self.0, snapshot).await,
+            Some(owner) => self.peers.take_snapshot(owner.node, snapshot).await,
+            None => take(self, snapshot).await,
         };
         let taken = taken.map_err(|mut error| {
             if let Some(vm) = &request.vm {
@@ -77,8 +78,8 @@ impl Snapshots for DaemonApiService {
         })?;
 
         // Another node may have proposed the snapshot, so this one may not have applied it yet.
-        wait_applied(&self.0, taken.index).await?;
-        let mut view = view_of(&self.applied(), &request)?;
+        self.cluster.wait_applied(taken.index).await?;
+        let mut view = view_of(&self.cluster.applied(), &request)?;
         if owner.is_some() {
             view.frozen = Some(taken.frozen);
             view.pause_ms = Some(taken.pause_ms);
@@ -87,10 +88,12 @@ impl Snapshots for DaemonApiService {
     }
 
     async fn delete_snapshot(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let view = view_of(&state, &request)?;
         for volume in find_parts(&state, &request)? {
-            self.propose(VolumeCommand::DeleteVolume { volume: volume.id, expect: volume.generation }.into()).await?;
+            self.cluster
+                .propose(VolumeCommand::DeleteVolume { volume: volume.id, expect: volume.generation }.into())
+                .await?;
         }
         Ok(view)
     }
@@ -98,7 +101,7 @@ impl Snapshots for DaemonApiService {
     /// Resets the volumes of a stopped VM, or one volume, to a snapshot. Each gets new replicas, cloned from the
     /// snapshot.
     async fn roll_back(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let (vm, volumes) = resolve_target(&state, &request)?;
         // The disks must not change under a guest. A VM that is waiting to start could boot at any moment.
         if let Some(vm) = vm
@@ -125,28 +128,28 @@ impl Snapshots for DaemonApiService {
         }
         let ids: Vec<VolumeId> = rollbacks.iter().map(|rollback| rollback.volume).collect();
         // One entry covers all volumes, so a VM never has disks from different moments.
-        self.propose(Command::RollBack { volumes: rollbacks }).await?;
+        self.cluster.propose(Command::RollBack { volumes: rollbacks }).await?;
         self.wait_volumes_ready(&ids).await?;
 
         // Volumes that have left the VM since the snapshot were not rolled back, and the user is told so.
         let detached = detached_since(&state, &request, &parts);
-        Ok(SnapshotView { detached, ..view_of(&self.applied(), &request)? })
+        Ok(SnapshotView { detached, ..view_of(&self.cluster.applied(), &request)? })
     }
 
     async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<SnapshotCloneResultView, ApiError> {
         // It may take minutes, and a client that leaves must not leave half a clone.
-        let api = Self(self.0.clone());
-        let cloning = with_caller(Box::pin(async move { api.run_clone(request).await }));
-        let cloned = self.worker()?.run_detached(cloning).await;
+        let service = self.clone();
+        let cloning = inherit_caller(Box::pin(async move { service.run_clone(request).await }));
+        let cloned = self.local.require_volumes()?.run_detached(cloning).await;
         cloned.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").hint("see `pollux volume list`")))
     }
 }
 
-impl DaemonApiService {
+impl SnapshotService {
     /// Creates new volumes from a snapshot and, if it is a VM's, a stopped copy of that VM. A failure deletes the new
     /// volumes.
     async fn run_clone(&self, request: CloneSnapshot) -> Result<SnapshotCloneResultView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let (user, volumes) = resolve_target(&state, &request.of)?;
         // A volume is cloned alone, also while its VM runs.
         let vm = if request.of.vm.is_some() { user } else { None };
@@ -171,7 +174,9 @@ impl DaemonApiService {
                 // Older nodes do not know the entry that sets a serial number.
                 if vm.is_some() && state.level >= SERIALS_SINCE {
                     // The guest's fstab may name its disks by these.
-                    self.propose(VolumeCommand::SetSerial { volume: id, serial: original.serial() }.into()).await?;
+                    self.cluster
+                        .propose(VolumeCommand::SetSerial { volume: id, serial: original.serial() }.into())
+                        .await?;
                 }
                 view.volumes.push(name);
             }
@@ -191,7 +196,7 @@ impl DaemonApiService {
 
         let cloned = Box::pin(cloning).await;
         if cloned.is_err() {
-            discard_volumes(&self.0, &created.into_values().collect::<Vec<_>>()).await;
+            discard_volumes(&self.cluster, &created.into_values().collect::<Vec<_>>()).await;
         }
         cloned
     }
@@ -205,7 +210,7 @@ impl DaemonApiService {
         }
         // This node writes a new identity to the clone's cloud-init disk, and a witness cannot open volumes.
         if !clone_identity::seed_candidates(state, &vm.spec).is_empty() {
-            reject_on_witness(&self.0, "write to the clone's cloud-init disk")?;
+            self.cluster.reject_on_witness("write to the clone's cloud-init disk")?;
         }
         Ok(())
     }
@@ -218,7 +223,7 @@ impl DaemonApiService {
     ) -> Result<VolumeId, ApiError> {
         let sources = sources(snapshot, reflink);
         let clone = VolumeCommand::CloneVolume { volume: snapshot.id, name: name.to_owned(), sources };
-        let (_, ApplyOutcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
+        let (_, ApplyOutcome::VolumeCreated(id)) = self.cluster.propose(clone.into()).await? else {
             return Err(ApiError::internal("unexpected outcome of creating a volume"));
         };
         Ok(id)
@@ -229,7 +234,7 @@ impl DaemonApiService {
         let replicas = volumes.iter().flat_map(|volume| volume.replicas.values());
         let nodes: BTreeSet<NodeId> =
             replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
-        let reports = usage_on(&self.0, &nodes).await.into_iter();
+        let reports = usage_on(&self.peers, &nodes).await.into_iter();
         // A reflink clones a file without copying its data. `shares` says that the pool's file system supports it.
         let sharing = reports.filter(|usage| usage.space.as_ref().is_ok_and(|space| space.shares));
         let reflink: BTreeSet<PoolId> = sharing.map(|usage| usage.pool).collect();
@@ -260,7 +265,7 @@ impl DaemonApiService {
 
     /// Waits until the nodes have created these volumes.
     async fn wait_volumes_ready(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
-        let state = wait_cloned(&self.0, volumes).await;
+        let state = wait_cloned(&self.cluster, volumes).await;
         let Some(reason) = volumes.iter().find_map(|id| state.not_ready_reason(*id)) else { return Ok(()) };
         Err(ApiError::new(ErrorCode::Timeout, format!("the volumes are not created yet: {reason}"))
             .hint("see `pollux volume list`"))
@@ -274,21 +279,21 @@ impl DaemonApiService {
         spec: VmSpec,
         full_config: bool,
     ) -> Result<Option<Vec<String>>, ApiError> {
-        let volumes = self.0.volumes().ok_or_else(starting_error)?;
-        let identity = CloneIdentity::new(&spec, &original.spec, full_config, self.0.wall.now());
-        let applied = identity.apply(&self.applied(), &spec, volumes).await;
+        let volumes = self.local.volumes().ok_or_else(starting_error)?;
+        let identity = CloneIdentity::new(&spec, &original.spec, full_config, self.cluster.wall.now());
+        let applied = identity.apply(&self.cluster.applied(), &spec, volumes).await;
         let omitted_keys =
             applied.map_err(|why| ApiError::new(ErrorCode::StorageFailed, why.to_string()).vm(&spec.name))?;
 
         let desired = DesiredVmState::Stopped { force: false };
-        self.propose(Command::CreateVm { spec, home: original.home, desired }).await?;
+        self.cluster.propose(Command::CreateVm { spec, home: original.home, desired }).await?;
         Ok(omitted_keys)
     }
 
     /// The same VM with the cloned disks and new MAC addresses.
     fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
         let disk = |disk: &AttachedDisk| Some(AttachedDisk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
-        let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.new_mac(), ..nic.clone() }).collect();
+        let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.vms.new_mac(), ..nic.clone() }).collect();
 
         // The guest names its NICs after their ports.
         let old_and_new = vm.spec.nics.iter().zip(&nics);

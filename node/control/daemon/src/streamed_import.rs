@@ -11,7 +11,6 @@ use pollux_api::{
     AddImage, ApiError, CreateVm, ErrorCode, Firmware, ImportExportJobView, ImportImage, ImportMachine, StreamedDisk,
     VmPlan,
 };
-use pollux_http::Images as _;
 use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
 use pollux_pools::HeldIdleVolume;
 use pollux_state::{
@@ -27,8 +26,9 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::io::StreamReader;
 
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
+    api_errors::{hold_error, refusal_error},
     jobs::{ContentStream, TransferProgress},
+    services::TransferService,
     storage::{
         find_pool_ids, pools,
         transfers::{
@@ -75,9 +75,9 @@ enum Product {
     Image(AddImage),
 }
 
-impl DaemonApiService {
+impl TransferService {
     pub(crate) async fn plan_streamed_vm(&self, request: ImportMachine) -> Result<VmPlan, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let name = request.vm.name.clone();
         let (_, vm) = self.validate_streamed_vm(&state, request).await?;
         Ok(VmPlan { revision: None, ..plan(&state, &vm.validated.result, &name)? })
@@ -89,7 +89,7 @@ impl DaemonApiService {
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         check_new(&job)?;
-        let (volumes, vm) = self.validate_streamed_vm(&*self.state().await, request).await?;
+        let (volumes, vm) = self.validate_streamed_vm(&*self.cluster.current_state().await, request).await?;
         self.launch_streamed(job, volumes, Product::Vm(Box::new(vm))).await
     }
 
@@ -104,7 +104,7 @@ impl DaemonApiService {
         if image.volume.is_some() || image.vm.is_some() {
             return Err(ApiError::invalid("an imported image has neither `volume` nor `vm`"));
         }
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         // The name is cut so that the prefix fits within the limit for volume names.
         let volume = format!("image-{:.34}", image.name);
         if state.images.named.contains_key(&image.name) {
@@ -123,7 +123,7 @@ impl DaemonApiService {
             }
         }
         let add = crate::images::add_command(&image, vec![AttachedDisk::data(id)], None);
-        dry_run_commands(&self.0, &volumes.simulated, [&add])?;
+        self.cluster.dry_run(&volumes.simulated, [&add])?;
 
         self.launch_streamed(job, volumes, Product::Image(AddImage { volume: Some(volume), ..image })).await
     }
@@ -145,7 +145,7 @@ impl DaemonApiService {
             .transpose()?;
 
         // This chooses a host if the request names none. The default pools depend on it.
-        self.spread(state, &mut vm, &pools).await?;
+        self.vms.spread_over_hosts(state, &mut vm, &pools).await?;
         let disks: Vec<_> = (0..).map(|index| disk_name(&vm.name, index)).zip(disks).collect();
         for (volume, _) in &disks {
             check_volume_name_length(&vm.name, volume)?;
@@ -153,10 +153,10 @@ impl DaemonApiService {
         vm.volumes.splice(..0, disks.iter().map(|(name, _)| name.clone()));
 
         let volumes = self.validate_streamed_volumes(state, disks, &pools, vm.node.as_deref()).await?;
-        let validated = Box::pin(self.validate_new_vm(&volumes.simulated, vm.clone())).await?;
+        let validated = Box::pin(self.vms.validate_new_vm(&volumes.simulated, vm.clone())).await?;
         // A quota would silently lower the limits and the priority. If the user asked for more, that is an error.
         validated.check_caps(vm.limits, vm.priority)?;
-        self.check_new_vm_startable(&validated).await?;
+        self.vms.check_new_vm_startable(&validated).await?;
         Ok((volumes, ImportedVm { request: vm, uuid, validated }))
     }
 
@@ -169,28 +169,28 @@ impl DaemonApiService {
         pools: &[String],
         node: Option<&str>,
     ) -> Result<StreamedVolumes, ApiError> {
-        reject_on_witness(&self.0, "write to a volume")?;
+        self.cluster.reject_on_witness("write to a volume")?;
         // Some nodes still run a version without these imports.
         if state.level < IMPORTS_SINCE {
             return Err(refusal_error(&Refusal::NotYet { needed: IMPORTS_SINCE, cluster: state.level }));
         }
 
-        let pool_names = self.pools_or_default(pools, node).await?;
+        let pool_names = self.volumes.pools_or_default(pools, node).await?;
         let pools = find_pool_ids(state, &pool_names)?;
         let mut volumes = StreamedVolumes { disks, pools, pool_names, simulated: state.clone() };
         for disk @ (name, StreamedDisk { size_bytes, serial }) in &volumes.disks {
             let create = volumes.create(disk);
             volumes.simulated =
-                dry_run_commands(&self.0, &volumes.simulated, [&create]).map_err(|error| error.volume(name))?;
+                self.cluster.dry_run(&volumes.simulated, [&create]).map_err(|error| error.volume(name))?;
             if let Some(serial) = serial.clone() {
                 let set_serial = VolumeCommand::SetSerial { volume: volumes.simulated.last_volume, serial }.into();
-                volumes.simulated = dry_run_commands(&self.0, &volumes.simulated, [&set_serial])?;
+                volumes.simulated = self.cluster.dry_run(&volumes.simulated, [&set_serial])?;
             }
-            pools::check_size(&self.0, &volumes.pools, *size_bytes).await?;
+            pools::check_size(&self.volumes, &volumes.pools, *size_bytes).await?;
         }
 
         // This fails if one of the pools cannot be used.
-        self.writable_bytes(&volumes.pool_names).await?;
+        self.volumes.writable_bytes(&volumes.pool_names).await?;
         Ok(volumes)
     }
 
@@ -203,25 +203,25 @@ impl DaemonApiService {
     ) -> Result<ImportExportJobView, ApiError> {
         let (sender, content) = oneshot::channel();
         let total_bytes = volumes.disks.iter().map(|(_, disk)| disk.size_bytes).sum();
-        let launching = self.launch(job, total_bytes, |api, reporter| async move {
+        let launching = self.launch(job, total_bytes, |service, reporter| async move {
             let (first_volume, _) = &volumes.disks[0];
             // The journal lists the new volumes, so that they are deleted after a failure or a crash of the daemon.
-            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), first_volume);
+            let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), first_volume);
             let result = async {
-                Box::pin(api.fill_volumes(&volumes, content, &mut journal, &reporter)).await?;
+                Box::pin(service.fill_volumes(&volumes, content, &mut journal, &reporter)).await?;
                 reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
                 match product {
-                    Product::Vm(vm) => Box::pin(api.create_imported_vm(*vm, &mut journal)).await,
-                    Product::Image(image) => Box::pin(api.add_image(image)).await.map(drop),
+                    Product::Vm(vm) => Box::pin(service.create_imported_vm(*vm, &mut journal)).await,
+                    Product::Image(image) => Box::pin(service.images.add_image(image)).await.map(drop),
                 }
             };
             let result = Box::pin(result).await;
-            journal.close(&api.0, result).await
+            journal.close(&service.cluster, result).await
         });
         let view = launching.await?;
 
         // The client sends the disks in a second request, which names the job by its number.
-        self.0.content_streams.expect(view.id, sender);
+        self.content_streams.expect(view.id, sender);
         Ok(view)
     }
 
@@ -233,9 +233,13 @@ impl DaemonApiService {
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
         let needs_entries = request.firmware() == Firmware::Uefi && !request.windows;
-        let uefi_variables =
-            if needs_entries { self.0.host.uefi_variables_for_import(request.has_secure_boot()) } else { None };
-        self.finish_vm_creation(request, InitialFirmware { uuid, uefi_variables }, &validated.nvram, journal)
+        let uefi_variables = if needs_entries {
+            self.local.hypervisor.uefi_variables_for_import(request.has_secure_boot())
+        } else {
+            None
+        };
+        self.vms
+            .finish_vm_creation(request, InitialFirmware { uuid, uefi_variables }, &validated.nvram, journal)
             .await
             .map(drop)
     }
@@ -257,17 +261,18 @@ impl DaemonApiService {
         let progress = watch::Sender::new(ImageConvertProgress::default());
         let writing = async {
             for disk @ (_, StreamedDisk { size_bytes, serial }) in &volumes.disks {
-                let volume = self.new_volume(volumes.create(disk), journal).await?;
+                let volume = self.volumes.new_volume(volumes.create(disk), journal).await?;
                 if let Some(serial) = serial.clone() {
-                    self.propose(VolumeCommand::SetSerial { volume, serial }.into()).await?;
+                    self.cluster.propose(VolumeCommand::SetSerial { volume, serial }.into()).await?;
                 }
-                wait_for_replicas(&self.0, volume).await?;
+                wait_for_replicas(&self.cluster, volume).await?;
 
                 // The transfer fails beyond this limit, instead of filling the pools.
-                let data_max = self.writable_bytes(&volumes.pool_names).await?;
+                let data_max = self.volumes.writable_bytes(&volumes.pool_names).await?;
                 // The hold makes this node the volume's writer. Unless it is released as done, the volume stays marked
                 // as incomplete, and no VM gets it.
-                let mut hold = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+                let mut hold =
+                    self.local.require_volumes()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
                 let digest = receive_disk(&mut stream, (hold.disk(), *size_bytes), data_max, &progress).await;
                 // The volume must be released even if its transfer has failed.
                 held.push((hold, digest.as_ref().copied().unwrap_or_default()));

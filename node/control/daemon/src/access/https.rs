@@ -10,7 +10,10 @@ use std::{
 
 use pollux_api::ApiError;
 use pollux_auth::{HttpsCertificateError, HttpsServerKeyAndCert};
-use pollux_http::https::{self, ServerConfig};
+use pollux_http::{
+    ApiBackend,
+    https::{self, ServerConfig},
+};
 use pollux_state_dir::dir;
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 use tokio::{net::TcpListener, sync::watch, time::sleep};
@@ -18,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     access::https_ca::{self, NAMES_MAX},
-    api_helpers::DaemonApiService,
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
+    services::AccessService,
 };
 
 /// Delay before another attempt to open the listener.
@@ -61,9 +64,9 @@ pub struct HttpsSettings {
 }
 
 /// Records the listen address, or why the listener is closed.
-fn set_status(daemon: &DaemonContext, now: Result<SocketAddr, HttpsError>) {
+fn set_status(service: &AccessService, now: Result<SocketAddr, HttpsError>) {
     let now = now.map_err(|error| RemoteError(error.to_string()));
-    let mut status = daemon.port.lock();
+    let mut status = service.https_address.lock();
     if *status != now {
         match &now {
             Ok(address) => tracing::info!(%address, "the HTTPS API is listening"),
@@ -75,28 +78,33 @@ fn set_status(daemon: &DaemonContext, now: Result<SocketAddr, HttpsError>) {
 
 /// Runs until `stop` is cancelled.
 /// The port is open only while the cluster has users: without them, nobody could sign in.
-pub(crate) async fn run(daemon: &Arc<DaemonContext>, settings: Option<&HttpsSettings>, stop: &CancellationToken) {
+pub(crate) async fn run(
+    service: &AccessService,
+    backend: Arc<dyn ApiBackend>,
+    settings: Option<&HttpsSettings>,
+    stop: &CancellationToken,
+) {
     // A witness only votes, so it serves no users even if it has the settings.
     let settings = match settings {
-        Some(settings) if !daemon.is_witness() => settings,
-        _ => return set_status(daemon, Err(HttpsError::Disabled)),
+        Some(settings) if !service.cluster.is_witness() => settings,
+        _ => return set_status(service, Err(HttpsError::Disabled)),
     };
 
-    while stop.run_until_cancelled(wait_for_users(daemon, true)).await.is_some() {
+    while stop.run_until_cancelled(wait_for_users(&service.cluster, true)).await.is_some() {
         // This closes the port when the daemon stops or the last user is removed. The loop then waits for a new user.
         let closed = stop.child_token();
         let last_user_removed = async {
-            closed.run_until_cancelled(wait_for_users(daemon, false)).await;
+            closed.run_until_cancelled(wait_for_users(&service.cluster, false)).await;
             closed.cancel();
         };
-        tokio::join!(Box::pin(serve(daemon, settings, &closed)), last_user_removed);
-        set_status(daemon, Err(HttpsError::NoUsers));
+        tokio::join!(Box::pin(serve(service, backend.clone(), settings, &closed)), last_user_removed);
+        set_status(service, Err(HttpsError::NoUsers));
     }
 }
 
 /// Waits until the cluster has users or, if `exist` is false, until it has none.
-async fn wait_for_users(daemon: &DaemonContext, exist: bool) {
-    let mut applied = daemon.consensus.watch();
+async fn wait_for_users(cluster: &ClusterHandle, exist: bool) {
+    let mut applied = cluster.consensus.watch();
     if applied.wait_for(|view| view.state.access.users.is_empty() != exist).await.is_err() {
         // The daemon is stopping.
         std::future::pending::<()>().await;
@@ -104,33 +112,38 @@ async fn wait_for_users(daemon: &DaemonContext, exist: bool) {
 }
 
 /// Opens the HTTPS port, retrying until that works, and serves the API until `closed` is cancelled.
-async fn serve(daemon: &Arc<DaemonContext>, settings: &HttpsSettings, closed: &CancellationToken) {
+async fn serve(
+    service: &AccessService,
+    backend: Arc<dyn ApiBackend>,
+    settings: &HttpsSettings,
+    closed: &CancellationToken,
+) {
     let open = async {
         loop {
-            let opened = async { Ok::<_, HttpsError>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
+            let opened = async { Ok::<_, HttpsError>((tls(service, settings).await?, bind(settings.listen).await?)) };
             match Box::pin(opened).await {
                 Ok(opened) => return opened,
-                Err(why) => set_status(daemon, Err(why)),
+                Err(why) => set_status(service, Err(why)),
             }
             sleep(RETRY_DELAY).await;
         }
     };
     let Some((first, listener)) = closed.run_until_cancelled(open).await else { return };
-    set_status(daemon, listener.local_addr().map_err(HttpsError::LocalAddress));
+    set_status(service, listener.local_addr().map_err(HttpsError::LocalAddress));
 
     // The server reads its certificate from this channel, so a renewed one takes effect without closing the port.
     let (renewed, current) = watch::channel(first);
     let renew = async {
         loop {
             sleep(RENEWAL_CHECK_INTERVAL).await;
-            match Box::pin(tls(daemon, settings)).await {
+            match Box::pin(tls(service, settings)).await {
                 Ok(next) => drop(renewed.send_replace(next)),
                 Err(why) => tracing::warn!(%why, "keeping the current HTTPS certificate"),
             }
         }
     };
     tokio::join!(
-        https::serve(Arc::new(DaemonApiService(daemon.clone())), settings.web_ui, listener, current, closed.clone()),
+        https::serve(backend, settings.web_ui, listener, current, closed.clone()),
         closed.run_until_cancelled(renew)
     );
 }
@@ -148,7 +161,7 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, HttpsError> {
 }
 
 /// The server's TLS settings: the admin's own certificate files if there are any, or else one from the cluster's CA.
-async fn tls(daemon: &DaemonContext, settings: &HttpsSettings) -> Result<Arc<ServerConfig>, HttpsError> {
+async fn tls(service: &AccessService, settings: &HttpsSettings) -> Result<Arc<ServerConfig>, HttpsError> {
     if let Some((chain, key)) = &settings.certificate {
         let read =
             async |path: &PathBuf| tokio::fs::read(path).await.map_err(|error| HttpsError::Read(path.clone(), error));
@@ -156,28 +169,28 @@ async fn tls(daemon: &DaemonContext, settings: &HttpsSettings) -> Result<Arc<Ser
         return config.map_err(|error| HttpsError::InvalidPem(chain.clone(), key.clone(), error));
     }
 
-    let credential = cluster_credential(daemon).await?;
+    let credential = cluster_credential(service).await?;
     pollux_auth::server_config(&credential)
-        .map_err(|error| HttpsError::InvalidCredential(daemon.dir.credential(), error))
+        .map_err(|error| HttpsError::InvalidCredential(service.dir.credential(), error))
 }
 
 /// This node's key and its certificate from the cluster's CA: the saved ones, or new ones if those are due or revoked.
-async fn cluster_credential(daemon: &DaemonContext) -> Result<HttpsServerKeyAndCert, HttpsError> {
-    let authority = https_ca::certificate(daemon).await?;
-    let path = daemon.dir.credential();
-    let names = subject_names(daemon).await;
-    let now = Duration::from_millis(daemon.wall.now());
+async fn cluster_credential(service: &AccessService) -> Result<HttpsServerKeyAndCert, HttpsError> {
+    let authority = https_ca::certificate(&service.ca_key).await?;
+    let path = service.dir.credential();
+    let names = subject_names(&service.cluster).await;
+    let now = Duration::from_millis(service.cluster.wall.now());
 
     let saved = tokio::fs::read(&path).await.ok();
     let cached = saved.and_then(|bytes| serde_json::from_slice::<HttpsServerKeyAndCert>(&bytes).ok());
     if let Some(cached) = &cached
         && !cached.needs_renewal(&names, &authority, now)
-        && !https_ca::revocations(daemon).contains(cached)
+        && !https_ca::revocations(&service.cluster).contains(cached)
     {
         return Ok(cached.clone());
     }
 
-    match HttpsServerKeyAndCert::new(names, authority, now, |request| https_ca::sign(daemon, request)).await {
+    match HttpsServerKeyAndCert::new(names, authority, now, |request| https_ca::sign(&service.ca_key, request)).await {
         Ok(new) => {
             let to_save = new.clone();
             // The certificate works without the file. If it is not saved, the next call only requests another.
@@ -195,8 +208,8 @@ async fn cluster_credential(daemon: &DaemonContext) -> Result<HttpsServerKeyAndC
 }
 
 /// The names and addresses by which people reach this host.
-async fn subject_names(daemon: &DaemonContext) -> Vec<String> {
-    let node = daemon.identity.name();
+async fn subject_names(cluster: &ClusterHandle) -> Vec<String> {
+    let node = cluster.identity.name();
     let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
     let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");
     let is_label =
@@ -209,7 +222,7 @@ async fn subject_names(daemon: &DaemonContext) -> Vec<String> {
 
     // Listing the interfaces can block on the kernel's network configuration lock (RTNL), so it runs elsewhere.
     let addresses = pollux_net::rtnl_lock_offload::run(interface_addresses).await;
-    let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
+    let own = cluster.applied().nodes.get(&cluster.identity.node()).map(|node| node.address.ip());
     let words = [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_fqdn)).map(str::to_owned);
 
     let mut names = Vec::new();

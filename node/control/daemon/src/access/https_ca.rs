@@ -8,31 +8,28 @@ use pollux_state::AccessCommand;
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
-    api_helpers::propose,
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
     nodes::ca_key_replication::ClusterCaKeyError,
-    peers::{
-        rpc::{RpcMethod, ask},
-        rpc_client,
-    },
+    peers::rpc::{RpcMethod, ask},
+    services::CaKeyService,
 };
 
 /// Most names in a node's certificate.
 pub(crate) const NAMES_MAX: usize = 32;
 
 /// The CA certificate. The first call commits it.
-pub(crate) async fn certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiError> {
     // `authority` is the certificate of the CA for HTTPS. Only a node with the cluster's CA key can produce it.
-    if daemon.applied().access.authority.is_empty() {
-        let certificate = query_key_holders(daemon, || ask::HttpsCaCertificate).await.map_err(|error| {
+    if service.cluster.applied().access.authority.is_empty() {
+        let certificate = query_key_holders(service, || ask::HttpsCaCertificate).await.map_err(|error| {
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
                 .hint("start a node that has it; `pollux cluster share-key` copies it to another one")
         })?;
-        propose(daemon, daemon.minter().next_id(), AccessCommand::OfferAuthority { certificate }.into()).await?;
+        service.cluster.propose_for_index(AccessCommand::OfferAuthority { certificate }.into()).await?;
     }
 
     // Another node may have offered one first, so the log's certificate counts.
-    let certificate = daemon.applied().access.authority.clone();
+    let certificate = service.cluster.applied().access.authority.clone();
     if certificate.is_empty() {
         let error = ApiError::new(ErrorCode::DaemonNotReady, "this node is behind the cluster's log");
         return Err(error.hint("try again in a moment"));
@@ -41,9 +38,9 @@ pub(crate) async fn certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ApiEr
 }
 
 /// The certificates of removed nodes.
-pub(crate) fn revocations(daemon: &DaemonContext) -> RevokedNodeCertificates {
+pub(crate) fn revocations(cluster: &ClusterHandle) -> RevokedNodeCertificates {
     let mut list = RevokedNodeCertificates::default();
-    for node in daemon.applied().removed.values() {
+    for node in cluster.applied().removed.values() {
         // The log has the time of the removal in milliseconds, and the list in seconds.
         list.add(node.name.clone(), node.at / 1_000);
     }
@@ -51,19 +48,19 @@ pub(crate) fn revocations(daemon: &DaemonContext) -> RevokedNodeCertificates {
 }
 
 /// Has the CA sign a certificate.
-pub(crate) async fn sign(daemon: &DaemonContext, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
-    Ok(query_key_holders(daemon, || ask::SignHttpsCertificate(request.clone())).await?)
+pub(crate) async fn sign(service: &CaKeyService, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
+    Ok(query_key_holders(service, || ask::SignHttpsCertificate(request.clone())).await?)
 }
 
 /// Asks the nodes with the CA key in turn, until one succeeds.
 async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>>(
-    daemon: &DaemonContext,
+    service: &CaKeyService,
     request: impl Fn() -> Q,
 ) -> Result<Vec<u8>, ClusterCaKeyError> {
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let mut error = ClusterCaKeyError::Unreachable;
     for holder in state.nodes.values().filter(|node| node.authority) {
-        match rpc_client::query(daemon, holder.id, request()).await {
+        match service.peers.query(holder.id, request()).await {
             Some(Ok(response)) => return Ok(response),
             Some(Err(source)) => error = ClusterCaKeyError::Refused { node: holder.name.clone(), source },
             // No response. A refusal from an earlier node explains more, so it remains the error.
@@ -73,25 +70,27 @@ async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>
     Err(error)
 }
 
-fn local_authority(daemon: &DaemonContext) -> Result<HttpsCa, ClusterCaKeyError> {
-    let ca = daemon.authority.get().ok_or(ClusterCaKeyError::NoKey)?;
+fn local_authority(service: &CaKeyService) -> Result<HttpsCa, ClusterCaKeyError> {
+    let ca = service.key.get().ok_or(ClusterCaKeyError::NoKey)?;
     let secret = ca.derive_secret("the ports for users")?;
     HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(ClusterCaKeyError::Trust)
 }
 
-pub(crate) fn local_certificate(daemon: &DaemonContext) -> Result<Vec<u8>, ClusterCaKeyError> {
-    local_authority(daemon)?.certificate().map_err(ClusterCaKeyError::Trust)
+pub(crate) fn local_certificate(service: &CaKeyService) -> Result<Vec<u8>, ClusterCaKeyError> {
+    local_authority(service)?.certificate().map_err(ClusterCaKeyError::Trust)
 }
 
 /// Signs a node's HTTPS certificate with the CA key on this node.
-pub(crate) fn sign_local(daemon: &DaemonContext, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
-    let state = daemon.applied();
+pub(crate) fn sign_local(service: &CaKeyService, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
+    let state = service.cluster.applied();
     let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
     // Browsers that trust this CA do so for any site, so it signs only hosts' names, `localhost` and IP addresses.
     if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| is_allowed_name(&nodes, name)) {
         return Err(ClusterCaKeyError::InvalidNames);
     }
-    local_authority(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(ClusterCaKeyError::Trust)
+    local_authority(service)?
+        .sign(request, Duration::from_millis(service.cluster.wall.now()))
+        .map_err(ClusterCaKeyError::Trust)
 }
 
 /// Browsers trust the CA for any site, so it must not sign arbitrary names.

@@ -5,14 +5,14 @@ use pollux_http::{Quotas, blocking, caller};
 use pollux_state::{AccessCommand, ClusterState, quota::Quota};
 
 use crate::{
-    api_helpers::DaemonApiService,
     name_lookup::not_found,
+    services::AccessService,
     vms::spec_conversions::{limits_from_api, limits_to_api, priority_from_api, priority_to_api},
 };
 
-impl Quotas for DaemonApiService {
+impl Quotas for AccessService {
     async fn quotas(&self) -> Result<Vec<QuotaView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         blocking(move || {
             // A quota belongs to a tag. A user who is limited to tags sees only the quotas of those (safety rule 34).
             let visible = state.access.quotas.iter().filter(|(tag, _)| caller::may_see(|own| own == *tag));
@@ -31,19 +31,19 @@ impl Quotas for DaemonApiService {
             vm_limits: limits_from_api(request.vm_limits),
             priority: request.priority.map(priority_from_api),
         };
-        self.propose(AccessCommand::SetQuota { tag: tag.clone(), quota: Some(quota.into()) }.into()).await?;
-        let state = self.applied();
+        self.cluster.propose(AccessCommand::SetQuota { tag: tag.clone(), quota: Some(quota.into()) }.into()).await?;
+        let state = self.cluster.applied();
         blocking(move || view(&state, &tag, &quota)).await
     }
 
     async fn remove_quota(&self, tag: &str) -> Result<QuotaView, ApiError> {
         let tag = tag.trim().to_lowercase();
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let Some(&quota) = state.access.quotas.get(&tag) else {
             let tags = state.access.quotas.keys().map(String::as_str);
             return Err(not_found(ErrorCode::NotFound, "quota", &tag, tags, "pollux quota list"));
         };
-        self.propose(AccessCommand::SetQuota { tag: tag.clone(), quota: None }.into()).await?;
+        self.cluster.propose(AccessCommand::SetQuota { tag: tag.clone(), quota: None }.into()).await?;
         blocking(move || view(&state, &tag, &quota)).await
     }
 }

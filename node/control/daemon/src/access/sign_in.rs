@@ -5,30 +5,30 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pollux_api::{ApiError, ErrorCode, UserView};
 use pollux_auth::ApiKeySecret;
-use pollux_http::{ApiBackend as _, SignIn};
+use pollux_http::SignIn;
 use pollux_state::{AccessCommand, UnixMs};
 
-use crate::api_helpers::{DaemonApiService, READ_MS_MAX, dry_run_commands};
+use crate::{cluster_handle::READ_MS_MAX, services::AccessService};
 
-impl SignIn for DaemonApiService {
+impl SignIn for AccessService {
     fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView> {
-        self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
+        self.cluster.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
     }
 
     fn vm_id(&self, name: &str) -> Option<u64> {
-        self.applied().vm_named(name).map(|vm| vm.id.0)
+        self.cluster.applied().vm_named(name).map(|vm| vm.id.0)
     }
 
     fn may_see_vm(&self, user: &UserView, vm: u64) -> bool {
         // A user without tags has no limits. Any other sees only VMs with one of their tags (safety rule 34).
         let has_tag = |vm: &pollux_state::vm::Vm| user.tags.iter().any(|tag| vm.spec.annotations().tags.contains(tag));
-        user.tags.is_empty() || self.applied().vms.get(&pollux_state::id::VmId(vm)).is_some_and(has_tag)
+        user.tags.is_empty() || self.cluster.applied().vms.get(&pollux_state::id::VmId(vm)).is_some_and(has_tag)
     }
 
     fn key_of_session(&self, cookie: &[u8; 32]) -> Option<[u8; 32]> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let session = state.access.sessions.get(cookie)?;
-        if self.0.wall.now() < session.expires { Some(session.key) } else { None }
+        if self.cluster.wall.now() < session.expires { Some(session.key) } else { None }
     }
 
     fn begin_session(
@@ -37,13 +37,17 @@ impl SignIn for DaemonApiService {
         key: [u8; 32],
         lifetime: Duration,
     ) -> BoxFuture<'_, Result<(), ApiError>> {
-        Box::pin(self.change_sessions(AccessCommand::BeginSession { cookie, key, expires: self.expiry(lifetime) }))
+        Box::pin(self.change_sessions(AccessCommand::BeginSession {
+            cookie,
+            key,
+            expires: self.session_expiry(lifetime),
+        }))
     }
 
     fn end_session(&self, cookie: [u8; 32]) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             // Anybody can send a cookie, and an unknown one needs no log entry.
-            if !self.applied().access.sessions.contains_key(&cookie) {
+            if !self.cluster.applied().access.sessions.contains_key(&cookie) {
                 return Ok(());
             }
             self.change_sessions(AccessCommand::EndSession { cookie }).await
@@ -51,7 +55,7 @@ impl SignIn for DaemonApiService {
     }
 
     fn has_provider(&self) -> bool {
-        self.applied().access.single_sign_on.is_some()
+        self.cluster.applied().access.single_sign_on.is_some()
     }
 
     fn provider_address(&self, attempt: ApiKeySecret, callback: String) -> BoxFuture<'_, Result<String, ApiError>> {
@@ -70,13 +74,13 @@ impl SignIn for DaemonApiService {
         lifetime: Duration,
     ) -> BoxFuture<'_, Result<String, ApiError>> {
         Box::pin(async move {
-            let identity = Box::new(self.identify(attempt, callback, query).await?);
+            let identity = Box::new(self.identify_at_provider(attempt, callback, query).await?);
             // The suffix keeps the provider's users apart from those that an admin has added.
             let name = format!("{}{}", identity.name, pollux_state::single_sign_on::USER_SUFFIX);
             self.change_sessions(AccessCommand::BeginProviderSession {
                 cookie,
                 identity,
-                expires: self.expiry(lifetime),
+                expires: self.session_expiry(lifetime),
             })
             .await?;
             Ok(name)
@@ -84,20 +88,20 @@ impl SignIn for DaemonApiService {
     }
 }
 
-impl DaemonApiService {
-    fn expiry(&self, lifetime: Duration) -> UnixMs {
-        self.0.wall.now().saturating_add(lifetime.as_secs() * 1000)
+impl AccessService {
+    fn session_expiry(&self, lifetime: Duration) -> UnixMs {
+        self.cluster.wall.now().saturating_add(lifetime.as_secs() * 1000)
     }
 
     /// Fails at once where a proposal would only time out, or add a refusal to the log.
     pub(super) async fn change_sessions(&self, command: AccessCommand) -> Result<(), ApiError> {
         // `age_ms` is the time since this node last heard from a leader.
-        if self.age_ms().is_none_or(|age| age > READ_MS_MAX) {
+        if self.cluster.leader_contact_age_ms().is_none_or(|age| age > READ_MS_MAX) {
             return Err(ApiError::new(ErrorCode::NoQuorum, "this node has no contact with the cluster")
                 .hint("sign in with a key, or at another node"));
         }
         let command = command.into();
-        dry_run_commands(&self.0, &self.applied(), [&command])?;
-        self.propose(command).await.map(drop)
+        self.cluster.dry_run(&self.cluster.applied(), [&command])?;
+        self.cluster.propose(command).await.map(drop)
     }
 }

@@ -18,10 +18,7 @@ use pollux_state::{
 use tokio::sync::Semaphore;
 
 use super::users::{network_views, role_from_api, role_view, scope_from_api};
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands},
-    host_secrets,
-};
+use crate::{host_secrets, services::AccessService};
 
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 const EMAIL_CLAIM: &str = "email";
@@ -29,9 +26,9 @@ const EMAIL_CLAIM: &str = "email";
 /// Threads that wait for the provider. Anybody who reaches the web UI can cause such a call.
 static PROVIDER_CALLS: Semaphore = Semaphore::const_new(8);
 
-impl SingleSignOn for DaemonApiService {
+impl SingleSignOn for AccessService {
     async fn single_sign_on(&self) -> Result<SingleSignOnView, ApiError> {
-        Ok(self.applied().access.single_sign_on.as_deref().map(view).unwrap_or_default())
+        Ok(self.cluster.applied().access.single_sign_on.as_deref().map(view).unwrap_or_default())
     }
 
     /// Sets the OpenID provider for single sign-on, after checking that it responds.
@@ -39,7 +36,7 @@ impl SingleSignOn for DaemonApiService {
         let (provider, has_scopes) = self.merge_provider(request).await?;
         let command = |provider| AccessCommand::SetProvider { provider: Some(Box::new(provider)) };
         // Settings that the log would refuse must not cause a call to the provider, or leave a stored secret.
-        dry_run_commands(&self.0, &*self.state().await, [&command(provider.clone()).into()])?;
+        self.cluster.dry_run(&*self.cluster.current_state().await, [&command(provider.clone()).into()])?;
 
         // The provider itself has the exact spelling of the issuer, and knows which of the default scopes it offers.
         let discovery = call_provider(provider, move |found, settings| {
@@ -50,10 +47,10 @@ impl SingleSignOn for DaemonApiService {
         let mut provider = discovery.await?;
 
         // Witnesses have a copy of the log, so the secret stays out of it once all nodes understand that.
-        if self.applied().level >= HOST_SECRETS_SINCE
+        if self.cluster.applied().level >= HOST_SECRETS_SINCE
             && let Some(secret) = provider.client_secret.take()
         {
-            provider.stored_secret = Some(host_secrets::store(&self.0, secret).await?);
+            provider.stored_secret = Some(host_secrets::store(&self.secrets, secret).await?);
         }
         self.change_single_sign_on(command(provider)).await
     }
@@ -78,14 +75,14 @@ impl SingleSignOn for DaemonApiService {
     }
 }
 
-impl DaemonApiService {
+impl AccessService {
     /// The requested settings. Those that are omitted keep their value if the issuer stays the same. The flag is false
     /// if the scopes are neither requested nor kept.
     async fn merge_provider(&self, request: SetOidcProvider) -> Result<(OidcProvider, bool), ApiError> {
         let SetOidcProvider { issuer, client_id, client_secret, ca_certificates, scopes, username_claim, groups_claim } =
             request;
         let issuer = issuer.trim().to_owned();
-        let settings = self.state().await.access.single_sign_on.clone();
+        let settings = self.cluster.current_state().await.access.single_sign_on.clone();
         let has_same_issuer = |old: &OidcProvider| old.issuer.trim_end_matches('/') == issuer.trim_end_matches('/');
         let old = settings.map(|settings| settings.provider).filter(has_same_issuer);
 
@@ -94,7 +91,9 @@ impl DaemonApiService {
             (Some(secret), _) if secret.0.is_empty() => None,
             (Some(secret), _) => Some(Secret(secret.0)),
             // A secret belongs to one client ID. The old one may be in a file on the hosts, so it is fetched.
-            (None, Some(old)) if old.client_id == client_id => self.with_secret(old.clone()).await?.client_secret,
+            (None, Some(old)) if old.client_id == client_id => {
+                self.with_client_secret(old.clone()).await?.client_secret
+            }
             (None, _) => None,
         };
 
@@ -117,14 +116,14 @@ impl DaemonApiService {
     }
 
     async fn change_single_sign_on(&self, command: AccessCommand) -> Result<SingleSignOnView, ApiError> {
-        self.propose(command.into()).await?;
+        self.cluster.propose(command.into()).await?;
         self.single_sign_on().await
     }
 
     /// The provider's settings with the client secret in them.
-    async fn with_secret(&self, mut provider: OidcProvider) -> Result<OidcProvider, ApiError> {
+    async fn with_client_secret(&self, mut provider: OidcProvider) -> Result<OidcProvider, ApiError> {
         if let Some(id) = provider.stored_secret.take() {
-            let secret = host_secrets::fetch(&self.0, id).await.map_err(|error| ApiError {
+            let secret = host_secrets::fetch(&self.secrets, id).await.map_err(|error| ApiError {
                 message: format!("cannot get the client secret: {}", error.message),
                 ..error
             })?;
@@ -135,7 +134,7 @@ impl DaemonApiService {
 
     /// Takes the client secret that an earlier version has set out of the state, once all nodes understand that.
     pub(crate) async fn move_client_secret(&self) -> Result<(), ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         if state.level < HOST_SECRETS_SINCE {
             return Ok(());
         }
@@ -143,13 +142,13 @@ impl DaemonApiService {
         let Some(secret) = settings.provider.client_secret.clone() else { return Ok(()) };
 
         // The hosts keep the secret in a file. The entry replaces it in the state with that file's random ID.
-        let secret = host_secrets::store(&self.0, secret).await?;
-        self.propose(AccessCommand::MoveClientSecret { secret }.into()).await.map(drop)
+        let secret = host_secrets::store(&self.secrets, secret).await?;
+        self.cluster.propose(AccessCommand::MoveClientSecret { secret }.into()).await.map(drop)
     }
 
     /// Ends the sessions of a user whom the provider no longer puts into any group with a role.
     async fn sign_out(&self, subject: &str) {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let is_theirs = |(_, user): &(&String, &User)| user.subject.as_deref() == Some(subject);
         for (name, _) in state.access.users.iter().filter(is_theirs) {
             if let Err(error) = self.change_sessions(AccessCommand::RemoveUser { name: name.clone() }).await {
@@ -159,7 +158,7 @@ impl DaemonApiService {
     }
 
     fn sign_on_settings(&self) -> Result<single_sign_on::SingleSignOn, ApiError> {
-        let settings = self.applied().access.single_sign_on.as_deref().cloned();
+        let settings = self.cluster.applied().access.single_sign_on.as_deref().cloned();
         settings.ok_or_else(|| {
             ApiError::new(ErrorCode::FailedPrecondition, "single sign-on is disabled").hint("sign in with a key")
         })
@@ -173,14 +172,14 @@ impl DaemonApiService {
     }
 
     /// The user whom the provider has sent back with this query.
-    pub(super) async fn identify(
+    pub(super) async fn identify_at_provider(
         &self,
         attempt: ApiKeySecret,
         callback: String,
         query: String,
     ) -> Result<ProviderIdentity, ApiError> {
         let single_sign_on::SingleSignOn { provider, groups } = self.sign_on_settings()?;
-        let claims = call_provider(self.with_secret(provider.clone()).await?, move |provider, settings| {
+        let claims = call_provider(self.with_client_secret(provider.clone()).await?, move |provider, settings| {
             let attempt = Attempt { secret: &attempt.to_string(), callback: &callback };
             let mut wanted = vec![settings.username_claim.as_str(), &settings.groups_claim];
             // Mail addresses serve as groups here, and only a verified address may give a role.

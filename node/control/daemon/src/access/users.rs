@@ -15,11 +15,7 @@ use pollux_state::{
     node::Node,
 };
 
-use crate::{
-    access::https_ca,
-    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{access::https_ca, api_errors::refusal_error, peers::rpc::ask, services::AccessService};
 
 pub(super) const fn role_from_api(role: UserRole) -> AccessRole {
     match role {
@@ -67,10 +63,10 @@ fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
     state.access.users.get_key_value(name).map(view).ok_or_else(|| refusal_error(&Refusal::NoSuchUser(name.to_owned())))
 }
 
-impl Users for DaemonApiService {
+impl Users for AccessService {
     /// Tells a client how to reach the cluster: each host's HTTPS address, and the CA certificate to trust.
     async fn access(&self) -> Result<RemoteAccessView, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
         ports.sort_by(|one, other| one.node.cmp(&other.node));
         // The certificate is empty until the cluster first needs it.
@@ -81,14 +77,14 @@ impl Users for DaemonApiService {
     }
 
     async fn users(&self) -> Result<Vec<UserView>, ApiError> {
-        Ok(self.applied().access.users.iter().map(view).collect())
+        Ok(self.cluster.applied().access.users.iter().map(view).collect())
     }
 
     async fn add_user(&self, AddUser { name, role, tags, networks }: AddUser) -> Result<IssuedUserKeyView, ApiError> {
         let scope = scope_from_api(&tags, &networks)?;
         // The scope limits a user to some tags and networks. `None` means no limits.
         let scope = if scope.is_unlimited() { None } else { Some(Box::new(scope)) };
-        self.with_new_key(&name, |key| AccessCommand::AddUser {
+        self.issue_key(&name, |key| AccessCommand::AddUser {
             name: name.clone(),
             role: role_from_api(role),
             key,
@@ -102,7 +98,7 @@ impl Users for DaemonApiService {
         name: &str,
         SetUserRole { role, tags, networks }: SetUserRole,
     ) -> Result<UserView, ApiError> {
-        let old = find_user(&*self.state().await, name)?;
+        let old = find_user(&*self.cluster.current_state().await, name)?;
         let changes_scope = tags.is_some() || networks.is_some();
         if role.is_none() && !changes_scope {
             return Err(ApiError::invalid("give `role`, `tags` or `networks`"));
@@ -113,24 +109,24 @@ impl Users for DaemonApiService {
         // `None` keeps the user's limits. The entry sets tags and networks together, so an omitted one is filled in
         // above.
         let scope = if changes_scope { Some(Box::new(scope)) } else { None };
-        self.propose(AccessCommand::SetRole { name: name.to_owned(), role, scope }.into()).await?;
-        find_user(&self.applied(), name)
+        self.cluster.propose(AccessCommand::SetRole { name: name.to_owned(), role, scope }.into()).await?;
+        find_user(&self.cluster.applied(), name)
     }
 
     async fn replace_key(&self, name: &str) -> Result<IssuedUserKeyView, ApiError> {
-        self.with_new_key(name, |key| AccessCommand::SetKey { name: name.to_owned(), key }).await
+        self.issue_key(name, |key| AccessCommand::SetKey { name: name.to_owned(), key }).await
     }
 
     async fn remove_user(&self, name: &str) -> Result<UserView, ApiError> {
-        let user = find_user(&*self.state().await, name)?;
-        self.propose(AccessCommand::RemoveUser { name: name.to_owned() }.into()).await?;
+        let user = find_user(&*self.cluster.current_state().await, name)?;
+        self.cluster.propose(AccessCommand::RemoveUser { name: name.to_owned() }.into()).await?;
         Ok(user)
     }
 }
 
-impl DaemonApiService {
+impl AccessService {
     /// Generates a key. `command` gets only its hash; only the caller sees the secret.
-    async fn with_new_key(
+    async fn issue_key(
         &self,
         name: &str,
         command: impl FnOnce([u8; 32]) -> AccessCommand,
@@ -139,12 +135,12 @@ impl DaemonApiService {
             ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
         let command = command(secret.hash()).into();
         // Getting the CA certificate may commit an entry, which a command that will be refused should not cause.
-        dry_run_commands(&self.0, &*self.state().await, [&command])?;
+        self.cluster.dry_run(&*self.cluster.current_state().await, [&command])?;
 
-        let authority = https_ca::certificate(&self.0).await?;
-        self.propose(command).await?;
+        let authority = https_ca::certificate(&self.ca_key).await?;
+        self.cluster.propose(command).await?;
         Ok(IssuedUserKeyView {
-            user: find_user(&self.applied(), name)?,
+            user: find_user(&self.cluster.applied(), name)?,
             // The key also identifies the CA, so that a client can verify a node before it sends the secret.
             key: ApiKeyWithCaPin::new(secret, &authority).to_string(),
         })
@@ -154,7 +150,7 @@ impl DaemonApiService {
     async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> HttpsEndpointView {
         let (address, shut) = match state.level {
             ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
-            _ => match rpc_client::query(&self.0, node.id, ask::HttpsAddress).await {
+            _ => match self.peers.query(node.id, ask::HttpsAddress).await {
                 Some(Ok(address)) => (Some(address), None),
                 Some(Err(error)) => (None, Some(error.0)),
                 None => (None, Some("the node does not respond".to_owned())),

@@ -1,6 +1,6 @@
 //! API handlers for backups and their tasks.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use pollux_api::{
     ApiError, BackupDetailView, BackupDiskView, BackupTaskState, BackupTaskView, BackupView, CreateBackup, ErrorCode,
@@ -8,7 +8,7 @@ use pollux_api::{
 };
 use pollux_backup::{BackupDisk, BackupInfo, BackupWorker, DiskContents};
 use pollux_disk::nbd::{self, NbdServeOptions};
-use pollux_http::{Backups, blocking, caller::with_caller, console::Duplex};
+use pollux_http::{Backups, blocking, caller::inherit_caller, console::Duplex};
 use pollux_state::{
     ApplyOutcome, BackupCommand, ClusterState, Refusal,
     backup::{BackupRepository, BackupTask, BackupTaskId, BackupTaskTerm, BackupWork, ProofSettings, RepositoryId},
@@ -27,15 +27,13 @@ use super::{
     workers::{self, api_permit, destination, find_repository, worker_error},
 };
 use crate::{
-    api_helpers::{DaemonApiService, check_host_paths, refusal_error},
-    name_lookup::find_vm,
-    peers::{rpc::ask, rpc_client},
-    visibility,
+    api_errors::refusal_error, host_paths::check_host_paths, name_lookup::find_vm, peers::rpc::ask,
+    services::BackupService, visibility,
 };
 
-impl Backups for DaemonApiService {
+impl Backups for BackupService {
     async fn create_backup(&self, request: CreateBackup) -> Result<BackupTaskView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, &request.vm)?;
         let repository = destination(&state, request.repository.as_deref())?;
         // That is the temporary VM in which a backup is being tested.
@@ -58,8 +56,8 @@ impl Backups for DaemonApiService {
 
     async fn backup(&self, name: &str, id: &str) -> Result<BackupDetailView, ApiError> {
         let repository = self.repository_of(name, id).await?;
-        let _permit = api_permit(&self.0).await?;
-        let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
+        let _permit = api_permit(self).await?;
+        let open = reopen_backup(self, &repository, parse_id(id)?).await?;
         let disk = |contents: &DiskContents| BackupDiskView {
             name: contents.name.clone(),
             size_bytes: contents.size,
@@ -75,7 +73,7 @@ impl Backups for DaemonApiService {
 
     async fn delete_backup(&self, name: &str, id: &str) -> Result<BackupView, ApiError> {
         let repository = self.current_repository(name).await?;
-        let _permit = api_permit(&self.0).await?;
+        let _permit = api_permit(self).await?;
         if repository.settings.read_only {
             return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
         }
@@ -83,17 +81,17 @@ impl Backups for DaemonApiService {
         let (worker, info) = self.find_backup(&repository, id).await?;
         self.check_deletable(repository.id, &info, id)?;
         // This also removes it from the log's list of backups, or it would be reported as lost.
-        Inventory { api: self, repository: &repository, worker: &worker }.delete(&[info.id]).await?;
+        Inventory { service: self, repository: &repository, worker: &worker }.delete(&[info.id]).await?;
         Ok(views::backup(&repository, info))
     }
 
     async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
         let repository = self.repository_of(name, id).await?;
         let id = parse_id(id)?;
-        let api = Self(Arc::clone(&self.0));
+        let service = self.clone();
         // It goes on if the client leaves, so that no half-made VM remains.
-        let restore = Box::pin(async move { api.restore(&repository, id, request, None).await });
-        self.worker()?.run_detached(with_caller(restore)).await.unwrap_or_else(|| {
+        let restore = Box::pin(async move { service.restore_vm(&repository, id, request, None).await });
+        self.local.require_volumes()?.run_detached(inherit_caller(restore)).await.unwrap_or_else(|| {
             Err(ApiError::unknown("the daemon is stopping; the VM may have been created").hint("see `pollux vm list`"))
         })
     }
@@ -101,8 +99,8 @@ impl Backups for DaemonApiService {
     /// Queues a restore test, which boots the backup as a temporary VM.
     async fn prove_backup(&self, name: &str, id: &str, request: ProveBackup) -> Result<BackupTaskView, ApiError> {
         let repository = self.repository_of(name, id).await?;
-        let _permit = api_permit(&self.0).await?;
-        let open = reopen_backup(&self.0, &repository, parse_id(id)?).await?;
+        let _permit = api_permit(self).await?;
+        let open = reopen_backup(self, &repository, parse_id(id)?).await?;
         let info = &open.contents.info;
         let definition = Definition::parse(&open.contents)?;
 
@@ -110,12 +108,12 @@ impl Backups for DaemonApiService {
         check_host_paths([&definition.vm.kernel, &definition.vm.initrd])?;
 
         // The task is listed under the VM that was backed up, if that still exists.
-        let vm = self.applied().vms.values().find(|vm| vm_identity(vm) == info.vm_identity).map(|vm| vm.id);
+        let vm = self.cluster.applied().vms.values().find(|vm| vm_identity(vm) == info.vm_identity).map(|vm| vm.id);
         self.queue_task(repository.id, vm, BackupWork::Prove { backup: info.id, proof: proof(request) }).await
     }
 
     async fn backup_tasks(&self) -> Result<Vec<BackupTaskView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         blocking(move || {
             let visible = state.backups.tasks.values().filter(|task| visibility::vm_id(&state, task.vm));
             visible.map(|task| views::task(&state, task)).collect()
@@ -124,31 +122,31 @@ impl Backups for DaemonApiService {
     }
 
     async fn backup_task(&self, id: &str) -> Result<BackupTaskView, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let task = find_task(&state, id)?;
         let mut view = views::task(&state, task);
         // Progress is not in the log. Only the host that runs the task knows it.
         if view.state == BackupTaskState::Running {
-            view.progress = rpc_client::query(&self.0, task.node, ask::BackupProgress(task.id)).await.flatten();
+            view.progress = self.peers.query(task.node, ask::BackupProgress(task.id)).await.flatten();
         }
         Ok(view)
     }
 
     async fn cancel_backup_task(&self, id: &str) -> Result<BackupTaskView, ApiError> {
-        let task = find_task(&*self.state().await, id)?.id;
-        self.propose(BackupCommand::CancelBackupTask { task }.into()).await?;
+        let task = find_task(&*self.cluster.current_state().await, id)?.id;
+        self.cluster.propose(BackupCommand::CancelBackupTask { task }.into()).await?;
         self.backup_task(id).await
     }
 }
 
-impl DaemonApiService {
+impl BackupService {
     pub(super) async fn queue_task(
         &self,
         repository: RepositoryId,
         vm: Option<VmId>,
         work: BackupWork,
     ) -> Result<BackupTaskView, ApiError> {
-        let (_, outcome) = self.propose(BackupCommand::QueueBackupTask { repository, vm, work }.into()).await?;
+        let (_, outcome) = self.cluster.propose(BackupCommand::QueueBackupTask { repository, vm, work }.into()).await?;
         let ApplyOutcome::TaskQueued(id) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of queuing a backup task: {outcome:?}")));
         };
@@ -158,19 +156,19 @@ impl DaemonApiService {
     /// Refuses to delete a backup that its job protects, or that a restore or a task may still need.
     fn check_deletable(&self, repository: RepositoryId, backup: &BackupInfo, id: &str) -> Result<(), ApiError> {
         if let Some(job) = &backup.job
-            && self.applied().backups.job_named(job).is_some_and(|job| job.settings.protects_backups)
+            && self.cluster.applied().backups.job_named(job).is_some_and(|job| job.settings.protects_backups)
         {
             let action = format!("delete a backup of the job {job}");
             pollux_http::caller::require_role(pollux_api::UserRole::Admin, &action)?;
         }
-        if backups_in_use(&self.applied()).contains(&backup.id) {
+        if backups_in_use(&self.cluster.applied()).contains(&backup.id) {
             let message = format!("backup {id} is being restored or tested");
             return Err(ApiError::new(ErrorCode::OperationInProgress, message)
                 .hint("wait for that to finish; see `pollux volume list` and `pollux backup tasks`"));
         }
         // The task that made it may not have reported yet. Its report would record the deleted backup, which would then
         // count as lost.
-        if is_unreported(&self.applied(), repository, backup) {
+        if is_unreported(&self.cluster.applied(), repository, backup) {
             return Err(ApiError::new(ErrorCode::OperationInProgress, format!("backup {id} may still be in progress"))
                 .hint("wait for the VM's backup to finish; see `pollux backup tasks`"));
         }
@@ -179,17 +177,17 @@ impl DaemonApiService {
 
     /// A repository can be read without a quorum.
     async fn current_repository(&self, name: &str) -> Result<BackupRepository, ApiError> {
-        find_repository(&*self.state().await, name).cloned()
+        find_repository(&*self.cluster.current_state().await, name).cloned()
     }
 
     async fn list_backups(&self, name: &str, vm: Option<&str>) -> Result<Vec<BackupView>, ApiError> {
         let repository = self.current_repository(name).await?;
-        let _permit = api_permit(&self.0).await?;
-        let list = workers::open(&self.0, &repository)
+        let _permit = api_permit(self).await?;
+        let list = workers::open(self, &repository)
             .await?
             .list(vm)
             .await
-            .map_err(|error| worker_error(&self.0, name, &error))?;
+            .map_err(|error| worker_error(&self.cluster, name, &error))?;
         Ok(self.visible_backups(list.backups).map(|info| views::backup(&repository, info)).collect())
     }
 
@@ -198,7 +196,7 @@ impl DaemonApiService {
         let own: Option<BTreeSet<String>> = if visibility::everything() {
             None
         } else {
-            Some(self.applied().vms.values().filter(|vm| visibility::vm(vm)).map(vm_identity).collect())
+            Some(self.cluster.applied().vms.values().filter(|vm| visibility::vm(vm)).map(vm_identity).collect())
         };
         all.into_iter().filter(move |info| own.as_ref().is_none_or(|own| own.contains(&info.vm_identity)))
     }
@@ -208,7 +206,7 @@ impl DaemonApiService {
         let repository = self.current_repository(name).await?;
         // For a user who is limited to a tag, the lookup fails unless the backup is of one of their VMs.
         if !visibility::everything() {
-            let _permit = api_permit(&self.0).await?;
+            let _permit = api_permit(self).await?;
             self.find_backup(&repository, id).await?;
         }
         Ok(repository)
@@ -222,8 +220,8 @@ impl DaemonApiService {
     ) -> Result<(BackupWorker, BackupInfo), ApiError> {
         let number = parse_id(id)?;
         let name = &repository.name;
-        let worker = workers::open(&self.0, repository).await?;
-        let list = worker.list(None).await.map_err(|error| worker_error(&self.0, name, &error))?;
+        let worker = workers::open(self, repository).await?;
+        let list = worker.list(None).await.map_err(|error| worker_error(&self.cluster, name, &error))?;
 
         let Some(backup) = self.visible_backups(list.backups).find(|backup| backup.id == number) else {
             return Err(ApiError::new(ErrorCode::BackupNotFound, format!("repository {name} has no backup {id}"))
@@ -254,20 +252,20 @@ fn is_unreported(state: &ClusterState, repository: RepositoryId, backup: &Backup
 
 /// Starts an NBD server for a disk of a backup, and returns the client's end.
 pub(crate) async fn serve_disk(
-    api: &DaemonApiService,
+    service: &BackupService,
     name: &str,
     id: &str,
     disk: &str,
 ) -> Result<Box<dyn Duplex>, ApiError> {
-    let repository = api.repository_of(name, id).await?;
-    let open = open_backup(&api.0, &repository, parse_id(id)?).await?;
+    let repository = service.repository_of(name, id).await?;
+    let open = open_backup(service, &repository, parse_id(id)?).await?;
     let Some(contents) = open.contents.disks.iter().find(|contents| contents.name == disk).cloned() else {
         return Err(ApiError::new(ErrorCode::BackupNotFound, format!("backup {id} has no disk {disk}")));
     };
 
     let (server, client) =
         UnixStream::pair().map_err(|error| ApiError::internal(format!("cannot create a socket: {error}")))?;
-    api.worker()?.spawn_task(async move {
+    service.local.require_volumes()?.spawn_task(async move {
         let options = NbdServeOptions { name: contents.name.clone(), read_only: true };
         nbd::serve(server, &mut BackupDisk::new(open.worker.clone(), contents), &options, &CancellationToken::new())
             .await;

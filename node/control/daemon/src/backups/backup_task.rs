@@ -40,7 +40,7 @@ use super::{
     task_error::{TaskError, unless_cancelled},
     workers::{self, worker_error},
 };
-use crate::api_helpers::{DaemonApiService, starting_error};
+use crate::{api_errors::starting_error, services::BackupService};
 
 /// The limit for the guest's pause, which normally takes milliseconds.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -78,7 +78,7 @@ fn disks_of(state: &ClusterState, vm: &Vm) -> Vec<Disk> {
 
 /// One pass over a VM's volumes.
 struct BackupPass<'a> {
-    api: &'a DaemonApiService,
+    service: &'a BackupService,
     storage: &'a NodeStorage,
     task: &'a BackupTask,
     repository: &'a BackupRepository,
@@ -92,21 +92,22 @@ struct BackupPass<'a> {
 /// Backs up the task's VM, then applies the job's retention policy. With `is_full`, it reads all data instead of
 /// trusting the record of changed blocks.
 pub(super) async fn run(
-    api: &DaemonApiService,
+    service: &BackupService,
     task: &BackupTask,
     repository: &BackupRepository,
     mut is_full: bool,
     cancel: &CancellationToken,
 ) -> Result<BackupReport, TaskError> {
-    let storage = api.worker()?;
-    let worker = unless_cancelled(cancel, async { Ok(workers::open_in_background(&api.0, repository).await?) }).await?;
+    let storage = service.local.require_volumes()?;
+    let worker =
+        unless_cancelled(cancel, async { Ok(workers::open_in_background(service, repository).await?) }).await?;
 
     loop {
-        let state = api.applied();
+        let state = service.cluster.applied();
         let vm = task.vm.and_then(|vm| state.vms.get(&vm)).cloned().ok_or_else(|| interrupted("the VM was deleted"))?;
         let disks = disks_of(&state, &vm);
         drop(state);
-        let pass = BackupPass { api, storage, task, repository, worker: &worker, vm, disks, is_full };
+        let pass = BackupPass { service, storage, task, repository, worker: &worker, vm, disks, is_full };
         match Box::pin(pass.run(cancel)).await {
             Ok(Some(report)) => return unless_cancelled(cancel, pass.finish(report)).await,
             // The changed block bitmaps cannot be trusted, so the next pass reads everything.
@@ -125,13 +126,21 @@ impl BackupPass<'_> {
     /// supposedly unchanged blocks, has found an untracked change. There may be more, so nothing was committed.
     async fn run(&self, cancel: &CancellationToken) -> Result<Option<BackupReport>, TaskError> {
         // The last backup is the base: only the blocks that have changed since then are copied.
-        let last = self.api.applied().backups.last_backup(self.vm.id, self.repository.id).map(|report| report.backup);
+        let last = self
+            .service
+            .cluster
+            .applied()
+            .backups
+            .last_backup(self.vm.id, self.repository.id)
+            .map(|report| report.backup);
         let sizes = self.disks.iter().map(|disk| (disk.name.clone(), disk.size)).collect();
         let begin =
             async { self.worker.begin(&vm_identity(&self.vm), last, sizes).await.map_err(|error| self.failed(&error)) };
         let plan = unless_cancelled(cancel, begin).await?;
         // Preparing the backup may have found damage in the repository. That is reported, and the backup goes on.
-        cancel.run_until_cancelled(Box::pin(report_findings(self.api, self.repository, &plan.findings))).await;
+        cancel
+            .run_until_cancelled(Box::pin(report_findings(&self.service.cluster, self.repository, &plan.findings)))
+            .await;
 
         let mut held = Vec::new();
         let result = async {
@@ -173,14 +182,14 @@ impl BackupPass<'_> {
 
     /// Fixes the content of all volumes at one moment, copies it and commits the backup. `None`: as for [`Self::run`].
     async fn copy(&self, plan: BackupPlan, handles: &[VolumeHandle]) -> Result<Option<BackupReport>, TaskError> {
-        let id = self.api.random_id();
+        let id = self.service.random_id();
         // The files will take the old data of overwritten blocks. Creating them first keeps the pause short.
         let scratch_files = self.create_scratch_files().await?;
 
         let pause = self.pause_guest().await?;
-        let time = self.api.0.wall.now();
+        let time = self.service.cluster.wall.now();
         let copies = self.fix_contents(id, time, plan, handles, scratch_files).await?;
-        let state = self.api.applied();
+        let state = self.service.cluster.applied();
         let vm = self.check_one_moment(&state, handles, pause.as_ref())?;
         let files = definition::files(&state, vm)?;
         let info = BackupInfo {
@@ -224,7 +233,7 @@ impl BackupPass<'_> {
         if self.vm.phase.owner().is_none() || self.disks.is_empty() {
             return Ok(None);
         }
-        let vms = self.api.0.vms().ok_or_else(starting_error)?;
+        let vms = self.service.local.vms().ok_or_else(starting_error)?;
         let pause = vms.quiesce(self.vm.id, PAUSE_MAX).await.map_err(interrupted)?;
         Ok(Some(pause))
     }
@@ -238,7 +247,8 @@ impl BackupPass<'_> {
         handles: &[VolumeHandle],
         scratch_files: Vec<ScratchFile>,
     ) -> Result<Vec<DiskCopy>, TaskError> {
-        let repositories: BTreeSet<u64> = self.api.applied().backups.repositories.keys().map(|id| id.0).collect();
+        let repositories: BTreeSet<u64> =
+            self.service.cluster.applied().backups.repositories.keys().map(|id| id.0).collect();
 
         let mut copies = Vec::new();
         for (((disk, handle), needed), scratch) in self.disks.iter().zip(handles).zip(plan.needed).zip(scratch_files) {
@@ -298,7 +308,7 @@ impl BackupPass<'_> {
         untracked_bytes: u64,
     ) -> Result<BackupReport, TaskError> {
         let BackupInfo { id: backup, time, quiesced, .. } = info;
-        self.api.0.backups.set_phase(self.task.id, "completing the backup", 0);
+        self.service.node_backups.set_phase(self.task.id, "completing the backup", 0);
         let added_bytes = self.worker.commit(info, files).await.map_err(|error| self.failed(&error))?.added_bytes;
         Ok(BackupReport { backup, time, quiesced, read_bytes, added_bytes, untracked_bytes, locked_until: None })
     }
@@ -315,7 +325,7 @@ impl BackupPass<'_> {
 
     /// Returns the bytes that were read, and those that had changed without being tracked.
     async fn transfer(&self, copies: &[DiskCopy]) -> Result<(u64, u64), CopyError> {
-        let backups = &self.api.0.backups;
+        let backups = &self.service.node_backups;
         let read_bytes = AtomicU64::new(0);
         backups.set_phase(self.task.id, "copying", copies.iter().map(DiskCopy::bytes).sum());
 
@@ -356,7 +366,10 @@ impl BackupPass<'_> {
         // S3 Object Lock forbids deletion until a date. The new backup shares older objects, whose locks may end too
         // soon.
         let locked_until = self.worker.extend_lock(self.repository.locked_until).await.map_err(|error| {
-            failed("its object lock was not extended", worker_error(&self.api.0, &self.repository.name, &error))
+            failed(
+                "its object lock was not extended",
+                worker_error(&self.service.cluster, &self.repository.name, &error),
+            )
         })?;
         self.apply_retention(report.backup).await.map_err(|error| failed("expired backups were not deleted", error))?;
         Ok(BackupReport { locked_until, ..report })
@@ -365,18 +378,18 @@ impl BackupPass<'_> {
     /// Deletes the backups that the job's policy no longer keeps, except those being restored or tested. A backup
     /// without a job deletes nothing.
     async fn apply_retention(&self, new_backup: u64) -> Result<(), ApiError> {
-        let state = self.api.applied();
+        let state = self.service.cluster.applied();
         let Some(job) = self.task.job.and_then(|job| state.backups.jobs.get(&job)) else { return Ok(()) };
 
         // After the clock was set back, the new backup is not the newest.
         let spared = [backups_in_use(&state), vec![new_backup]].concat();
-        let expired = self.worker.expired(job, self.api.0.wall.now(), spared).await;
-        let expired = expired.map_err(|error| worker_error(&self.api.0, &self.repository.name, &error))?;
-        Inventory { api: self.api, repository: self.repository, worker: self.worker }.delete(&expired).await
+        let expired = self.worker.expired(job, self.service.cluster.wall.now(), spared).await;
+        let expired = expired.map_err(|error| worker_error(&self.service.cluster, &self.repository.name, &error))?;
+        Inventory { service: self.service, repository: self.repository, worker: self.worker }.delete(&expired).await
     }
 
     fn failed(&self, error: &WorkerError) -> TaskError {
-        worker_error(&self.api.0, &self.repository.name, error).into()
+        worker_error(&self.service.cluster, &self.repository.name, error).into()
     }
 
     /// Sorts a copy's errors. The task is only interrupted, and is repeated, if a volume left this node, its replicas
@@ -391,7 +404,7 @@ impl BackupPass<'_> {
                 PointInTimeError::Barrier(BarrierError::NotInUse | BarrierError::Lifted | BarrierError::Disk(_)),
             ) => interrupted(text),
             CopyError::Volume(_, PointInTimeError::ScratchFull) => ApiError::new(ErrorCode::InsufficientSpace, text)
-                .hint(format!("free space in a pool of {}", self.api.0.identity.name()))
+                .hint(format!("free space in a pool of {}", self.service.cluster.identity.name()))
                 .into(),
             CopyError::Volume(_, PointInTimeError::Scratch(_)) => ApiError::new(ErrorCode::StorageFailed, text).into(),
         }

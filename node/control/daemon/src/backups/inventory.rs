@@ -16,14 +16,14 @@ use super::{
     views::backup_id,
     workers::{repository_by_id, worker_error},
 };
-use crate::api_helpers::DaemonApiService;
+use crate::services::BackupService;
 
 /// Backups that one entry of the log names.
 const BACKUPS_PER_ENTRY: usize = 1024;
 
 /// A repository with a worker that has opened it.
 pub(super) struct Inventory<'a> {
-    pub(super) api: &'a DaemonApiService,
+    pub(super) service: &'a BackupService,
     pub(super) repository: &'a BackupRepository,
     pub(super) worker: &'a BackupWorker,
 }
@@ -50,7 +50,7 @@ impl Inventory<'_> {
         }
 
         // A listing may miss a snapshot that is being rewritten, and this node may not have heard of a deletion yet.
-        self.api.state().await;
+        self.service.cluster.current_state().await;
         let mut second = self.compare_once().await?;
         blocking(move || {
             let suspects: BTreeSet<u64> = first.missing.iter().map(|(id, _)| *id).collect();
@@ -62,7 +62,7 @@ impl Inventory<'_> {
 
     async fn compare_once(&self) -> Result<Differences, ApiError> {
         // The inventory first, so that the listing covers every backup in it.
-        let inventory = repository_by_id(&self.api.0, self.repository.id)?.inventory;
+        let inventory = repository_by_id(&self.service.cluster, self.repository.id)?.inventory;
         let list = self.worker.list(None).await.map_err(|error| self.failed(&error))?;
         blocking(move || Differences::between(&inventory, list)).await
     }
@@ -76,7 +76,7 @@ impl Inventory<'_> {
         }
 
         // The log's inventory has a size limit. If not all backups fit, the oldest are skipped.
-        let room = INVENTORY_BACKUPS_MAX.saturating_sub(self.api.applied().backups.recorded_backups());
+        let room = INVENTORY_BACKUPS_MAX.saturating_sub(self.service.cluster.applied().backups.recorded_backups());
         let skipped = differences.unrecorded.len().saturating_sub(room);
         let newest = &differences.unrecorded[skipped..];
         for backups in newest.chunks(BACKUPS_PER_ENTRY) {
@@ -85,7 +85,7 @@ impl Inventory<'_> {
             // could be recorded again.
             let adopt =
                 BackupCommand::AdoptBackups { repository, expect: differences.version, backups: backups.into() };
-            if let Err(error) = self.api.propose(adopt.into()).await {
+            if let Err(error) = self.service.cluster.propose(adopt.into()).await {
                 tracing::info!(repository = self.repository.name, %error, "cannot record the repository's backups yet");
                 return;
             }
@@ -110,19 +110,19 @@ impl Inventory<'_> {
         if self.is_kept() {
             for backups in backups.chunks(BACKUPS_PER_ENTRY) {
                 let forget = BackupCommand::ForgetBackups { repository: self.repository.id, backups: backups.into() };
-                self.api.propose(forget.into()).await?;
+                self.service.cluster.propose(forget.into()).await?;
             }
         }
         Ok(())
     }
 
     fn failed(&self, error: &WorkerError) -> ApiError {
-        worker_error(&self.api.0, &self.repository.name, error)
+        worker_error(&self.service.cluster, &self.repository.name, error)
     }
 
     /// False until all nodes support the inventory.
     fn is_kept(&self) -> bool {
-        self.api.applied().level >= BACKUP_INVENTORY_SINCE
+        self.service.cluster.applied().level >= BACKUP_INVENTORY_SINCE
     }
 }
 

@@ -15,15 +15,15 @@ use pollux_state::{
 
 use super::{api::proof, problems::JobStatus, workers::destination};
 use crate::{
-    api_helpers::DaemonApiService,
     name_lookup::{find_vm, not_found},
+    services::BackupService,
     vms::spec_conversions::vm_name,
 };
 
-impl BackupJobs for DaemonApiService {
+impl BackupJobs for BackupService {
     async fn backup_jobs(&self) -> Result<Vec<BackupJobView>, ApiError> {
-        let state = self.applied();
-        let now = self.0.wall.now();
+        let state = self.cluster.applied();
+        let now = self.cluster.wall.now();
         let mut jobs: Vec<_> =
             blocking(move || JobStatus::of_all(&state, now).map(|status| view(&state, &status, now)).collect()).await?;
         jobs.sort_by(|left: &BackupJobView, right| left.name.cmp(&right.name));
@@ -31,7 +31,7 @@ impl BackupJobs for DaemonApiService {
     }
 
     async fn create_backup_job(&self, request: CreateBackupJob) -> Result<BackupJobView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let CreateBackupJob { name, settings: given } = request;
         if given.vms.is_none() || given.schedule.is_none() {
             return Err(
@@ -39,13 +39,13 @@ impl BackupJobs for DaemonApiService {
             );
         }
         let settings = blocking(move || new_settings(&state, given)).await??;
-        self.propose(BackupCommand::CreateBackupJob { name: name.clone(), settings }.into()).await?;
+        self.cluster.propose(BackupCommand::CreateBackupJob { name: name.clone(), settings }.into()).await?;
         self.job_view(&name).await
     }
 
     async fn plan_backup_job(&self, request: CreateBackupJob) -> Result<BackupJobView, ApiError> {
-        let state = self.state().await;
-        let now = self.0.wall.now();
+        let state = self.cluster.current_state().await;
+        let now = self.cluster.wall.now();
         blocking(move || {
             let settings = new_settings(&state, request.settings)?;
             Ok(settings_view(&state, request.name, settings, now))
@@ -54,28 +54,28 @@ impl BackupJobs for DaemonApiService {
     }
 
     async fn set_backup_job(&self, name: &str, request: SetBackupJob) -> Result<BackupJobView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let BackupJob { id: job, settings, .. } = find_job(&state, name)?.clone();
         let settings = blocking(move || changed(&state, settings, request)).await??;
-        self.propose(BackupCommand::ChangeBackupJob { job, settings }.into()).await?;
+        self.cluster.propose(BackupCommand::ChangeBackupJob { job, settings }.into()).await?;
         self.job_view(name).await
     }
 
     async fn run_backup_job(&self, name: &str) -> Result<BackupJobView, ApiError> {
-        let job = find_job(&*self.state().await, name)?.id;
-        self.propose(BackupCommand::BeginBackupRun { job, due: None }.into()).await?;
+        let job = find_job(&*self.cluster.current_state().await, name)?.id;
+        self.cluster.propose(BackupCommand::BeginBackupRun { job, due: None }.into()).await?;
         self.job_view(name).await
     }
 
     async fn delete_backup_job(&self, name: &str) -> Result<BackupJobView, ApiError> {
-        let job = find_job(&*self.state().await, name)?.id;
+        let job = find_job(&*self.cluster.current_state().await, name)?.id;
         let view = self.job_view(name).await?;
-        self.propose(BackupCommand::DeleteBackupJob { job }.into()).await?;
+        self.cluster.propose(BackupCommand::DeleteBackupJob { job }.into()).await?;
         Ok(view)
     }
 }
 
-impl DaemonApiService {
+impl BackupService {
     async fn job_view(&self, name: &str) -> Result<BackupJobView, ApiError> {
         let missing = || {
             ApiError::unknown(format!("backup job {name} is not known on this node"))

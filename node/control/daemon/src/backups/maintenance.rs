@@ -18,23 +18,23 @@ use super::{
     views::backup_id,
     workers::{self, repository_by_id, worker_error},
 };
-use crate::api_helpers::DaemonApiService;
+use crate::{cluster_handle::ClusterHandle, services::BackupService};
 
 /// Backups that a message names. The log keeps only its first few hundred bytes.
 const NAMED_MAX: usize = 3;
 
 /// Frees the data that no backup needs. Refuses while a backup that the log has recorded is missing or unreadable.
 pub(super) async fn prune(
-    api: &DaemonApiService,
+    service: &BackupService,
     task: &BackupTask,
     repository: &BackupRepository,
 ) -> Result<BackupTaskResult, ApiError> {
     let name = &repository.name;
-    let worker = workers::open_in_background(&api.0, repository).await?;
-    api.0.backups.set_phase(task.id, "pruning", 0);
+    let worker = workers::open_in_background(service, repository).await?;
+    service.node_backups.set_phase(task.id, "pruning", 0);
 
     // The data of a vanished backup looks unneeded, but restores again once its snapshot file is back.
-    let inventory = Inventory { api, repository, worker: &worker };
+    let inventory = Inventory { service, repository, worker: &worker };
     let differences = inventory.compare().await?;
     inventory.adopt(&differences).await;
     if !differences.missing.is_empty() || !differences.damaged_files.is_empty() {
@@ -49,24 +49,25 @@ pub(super) async fn prune(
 
     let pruned = worker.prune(task.work == BackupWork::PruneNow).await;
     let PruneResult { used_bytes, deleted_bytes, pending_bytes } =
-        pruned.map_err(|error| worker_error(&api.0, name, &error))?;
+        pruned.map_err(|error| worker_error(&service.cluster, name, &error))?;
     // This is unneeded data that a later prune deletes. Nodes below this level do not know the field.
-    let pending_bytes = (api.applied().level >= BACKUP_INVENTORY_SINCE).then_some(pending_bytes);
+    let pending_bytes = (service.cluster.applied().level >= BACKUP_INVENTORY_SINCE).then_some(pending_bytes);
     Ok(BackupTaskResult::Pruned { used_bytes, deleted_bytes, pending_bytes })
 }
 
 /// Checks a repository, reading `percent` of its data, and compares its backups with the log's inventory of them.
 pub(super) async fn verify(
-    api: &DaemonApiService,
+    service: &BackupService,
     task: &BackupTask,
     repository: &BackupRepository,
     percent: u8,
 ) -> Result<BackupTaskResult, ApiError> {
-    let worker = workers::open_in_background(&api.0, repository).await?;
-    api.0.backups.set_phase(task.id, "verifying", 0);
-    let findings = worker.verify(percent).await.map_err(|error| worker_error(&api.0, &repository.name, &error))?;
+    let worker = workers::open_in_background(service, repository).await?;
+    service.node_backups.set_phase(task.id, "verifying", 0);
+    let findings =
+        worker.verify(percent).await.map_err(|error| worker_error(&service.cluster, &repository.name, &error))?;
 
-    let inventory = Inventory { api, repository, worker: &worker };
+    let inventory = Inventory { service, repository, worker: &worker };
     let differences = inventory.compare().await?;
     inventory.adopt(&differences).await;
 
@@ -74,7 +75,7 @@ pub(super) async fn verify(
     let error = damage_error(repository, &findings, &differences.missing, has_damaged_snapshots);
     // A verification looks at every backup, so its result replaces all earlier marks. A pass clears them.
     let damage = error.as_ref().map(|error| damage(error, &findings, &BTreeSet::new()));
-    record_damage(api, repository.id, damage).await?;
+    record_damage(&service.cluster, repository.id, damage).await?;
     match error {
         Some(error) => Err(error),
         None => Ok(BackupTaskResult::Passed),
@@ -82,13 +83,13 @@ pub(super) async fn verify(
 }
 
 /// Raises a problem for the damage that other work than a verification has found, and may have repaired.
-pub(super) async fn report_findings(api: &DaemonApiService, repository: &BackupRepository, findings: &VerifyFindings) {
+pub(super) async fn report_findings(cluster: &ClusterHandle, repository: &BackupRepository, findings: &VerifyFindings) {
     let Some(error) = damage_error(repository, findings, &[], false) else { return };
     tracing::warn!(repository = repository.name, what = error.message, "a repository is damaged; check its storage");
 
     // Only a verification looks at every backup, so the earlier marks stay.
     let known = repository.damage.as_ref().map(|damage| damage.backups.clone()).unwrap_or_default();
-    if let Err(error) = record_damage(api, repository.id, Some(damage(&error, findings, &known))).await {
+    if let Err(error) = record_damage(cluster, repository.id, Some(damage(&error, findings, &known))).await {
         tracing::warn!(repository = repository.name, %error, "cannot record the damage");
     }
 }
@@ -103,14 +104,14 @@ fn damage(error: &ApiError, findings: &VerifyFindings, known: &BTreeSet<u64>) ->
 /// Stores a repository's damage in the log; `None` clears it. Skipped if it is unchanged, or older nodes lack the
 /// entry.
 async fn record_damage(
-    api: &DaemonApiService,
+    cluster: &ClusterHandle,
     repository: RepositoryId,
     damage: Option<RepositoryDamage>,
 ) -> Result<(), ApiError> {
-    if api.applied().level < BACKUP_INVENTORY_SINCE || repository_by_id(&api.0, repository)?.damage == damage {
+    if cluster.applied().level < BACKUP_INVENTORY_SINCE || repository_by_id(cluster, repository)?.damage == damage {
         return Ok(());
     }
-    api.propose(BackupCommand::RecordRepositoryDamage { repository, damage }.into()).await.map(drop)
+    cluster.propose(BackupCommand::RecordRepositoryDamage { repository, damage }.into()).await.map(drop)
 }
 
 /// The worst finding, with its remedy. The next verification reports the others, unless they are repaired.

@@ -33,15 +33,15 @@ pub(crate) use self::{
     scheduler::lead,
     secrets::local_secrets,
 };
-use crate::api_helpers::DaemonApiService;
+use crate::services::BackupService;
 
 /// Does this host's backup work, for as long as the daemon manages VMs.
-pub(crate) async fn run(api: &DaemonApiService) {
-    if !api.0.is_witness() {
+pub(crate) async fn run(service: &BackupService) {
+    if !service.cluster.is_witness() {
         tokio::join!(
-            Box::pin(runner::run(api)),
-            Box::pin(secrets::synchronize(&api.0)),
-            api.0.backups.readers.close_idle()
+            Box::pin(runner::run(service)),
+            Box::pin(secrets::synchronize(service)),
+            service.node_backups.readers.close_idle()
         );
     }
 }

@@ -186,7 +186,7 @@ fn damage_problem(state: &ClusterState, repository: &BackupRepository) -> Option
     let is_failed_verification = |task: &BackupTask| {
         task.repository == repository.id && matches!(task.work, BackupWork::Verify { .. }) && task.failure().is_some()
     };
-    if state.backups.tasks_of(None).any(is_failed_verification) {
+    if state.backups.tasks_without_vm().any(is_failed_verification) {
         return None;
     }
 

@@ -18,18 +18,14 @@ use super::{
     secrets, views,
     workers::{self, access, api_permit, find_repository, worker_error},
 };
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, reject_on_witness},
-    node_backups::RepositorySecrets,
-    visibility,
-};
+use crate::{node_backups::RepositorySecrets, services::BackupService, visibility};
 
 /// The size of a file with CA certificates, at most, in bytes. Hosts send it to each other.
 const CA_BYTES_MAX: usize = 32 << 10;
 
-impl Repositories for DaemonApiService {
+impl Repositories for BackupService {
     async fn repositories(&self) -> Result<Vec<RepositoryView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let mut all: Vec<_> =
             state.backups.repositories.values().map(|repository| views::repository(&state, repository)).collect();
         all.sort_by(|left, right| left.name.cmp(&right.name));
@@ -58,7 +54,7 @@ impl Repositories for DaemonApiService {
 
         // The dry run comes first, because the next step may create the repository's files.
         let command = BackupCommand::AddRepository { name: name.clone(), settings: settings.clone() }.into();
-        dry_run_commands(&self.0, &*self.state().await, [&command])?;
+        self.cluster.dry_run(&*self.cluster.current_state().await, [&command])?;
 
         let is_new = given.key.is_none();
         let secrets = self.try_settings(&name, &settings, given, None).await?;
@@ -66,8 +62,8 @@ impl Repositories for DaemonApiService {
 
         let added = async {
             // The log has only a name for the keys. They are stored here first, so that other hosts can fetch them.
-            secrets::store(&self.0, settings.secrets, secrets).await?;
-            self.propose(command).await
+            secrets::store(self, settings.secrets, secrets).await?;
+            self.cluster.propose(command).await
         };
         match added.await {
             Ok(_) => {}
@@ -84,15 +80,15 @@ impl Repositories for DaemonApiService {
     }
 
     async fn set_repository(&self, name: &str, request: SetRepository) -> Result<RepositoryCheckView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let old = find_repository(&state, name)?;
         let settings = self.changed_settings(old.settings.clone(), &request)?;
         // The log refuses the change if somebody else has changed the settings meanwhile.
         let expect = Box::new(old.settings.clone());
         let command = BackupCommand::ChangeRepository { repository: old.id, expect, settings: settings.clone() }.into();
-        dry_run_commands(&self.0, &state, [&command])?;
+        self.cluster.dry_run(&state, [&command])?;
 
-        let known = match secrets::fetch(&self.0, old).await {
+        let known = match secrets::fetch(self, old).await {
             Ok(known) => Some(known),
             // The recovery key opens the repository even if no host has its secrets.
             Err(_) if request.key.is_some() => None,
@@ -107,13 +103,13 @@ impl Repositories for DaemonApiService {
         }
 
         // The log has only a name for the keys. They are stored here first, so that other hosts can fetch them.
-        secrets::store(&self.0, settings.secrets, secrets).await?;
-        self.propose(command).await?;
+        secrets::store(self, settings.secrets, secrets).await?;
+        self.cluster.propose(command).await?;
         self.check_from_all_hosts(name).await
     }
 
     async fn remove_repository(&self, name: &str, request: RemoveRepository) -> Result<RepositoryView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
         // The hosts delete the keys of a removed repository. Unless the user has shown a copy, its backups may be lost.
         if !(repository.settings.key_confirmed || request.force) {
@@ -129,15 +125,15 @@ impl Repositories for DaemonApiService {
         if !request.force {
             self.check_safe_to_remove(repository).await?;
         }
-        self.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
+        self.cluster.propose(BackupCommand::RemoveRepository { repository: repository.id }.into()).await?;
         Ok(views::repository(&state, repository))
     }
 
     async fn recovery_sheet(&self, name: &str) -> Result<RecoverySheetView, ApiError> {
-        reject_on_witness(&self.0, "get a repository's key")?;
-        let state = self.state().await;
+        self.cluster.reject_on_witness("get a repository's key")?;
+        let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
-        let key = SecretText(secrets::fetch(&self.0, repository).await?.keys.recovery);
+        let key = SecretText(secrets::fetch(self, repository).await?.keys.recovery);
         Ok(RecoverySheetView { repository: name.into(), location: repository.settings.location.clone(), key })
     }
 
@@ -158,7 +154,7 @@ impl Repositories for DaemonApiService {
             .hint(format!("make a new copy: `pollux repo key {name}`")));
         }
 
-        let state = self.applied();
+        let state = self.cluster.applied();
         let old = find_repository(&state, name)?;
         // The right key is worth nothing if the repository's key file does not accept it.
         if let Some(repaired) = self.check_recovery_key(old).await? {
@@ -167,23 +163,23 @@ impl Repositories for DaemonApiService {
 
         let expect = Box::new(old.settings.clone());
         let settings = RepositorySettings { key_confirmed: true, ..old.settings.clone() };
-        self.propose(BackupCommand::ChangeRepository { repository: old.id, expect, settings }.into()).await?;
-        let state = self.applied();
+        self.cluster.propose(BackupCommand::ChangeRepository { repository: old.id, expect, settings }.into()).await?;
+        let state = self.cluster.applied();
         Ok(views::repository(&state, find_repository(&state, name)?))
     }
 
     async fn check_repository(&self, name: &str) -> Result<RepositoryCheckView, ApiError> {
-        let repository = find_repository(&*self.state().await, name)?.clone();
+        let repository = find_repository(&*self.cluster.current_state().await, name)?.clone();
         // First, since it may repair the file that the hosts open.
         // A witness uses no repositories, so it skips the check of the recovery key.
-        let key_check = if self.0.is_witness() { Ok(None) } else { self.check_recovery_key(&repository).await };
+        let key_check = if self.cluster.is_witness() { Ok(None) } else { self.check_recovery_key(&repository).await };
         let mut view = self.check_from_all_hosts(name).await?;
 
         match key_check {
             Ok(repaired) => view.warnings.extend(repaired),
             Err(error) => {
                 // This host made the check, so the failure is shown as its error, unless it has one already.
-                let own = view.hosts.iter_mut().find(|host| host.node == self.0.identity.name());
+                let own = view.hosts.iter_mut().find(|host| host.node == self.cluster.identity.name());
                 if let Some(own) = own {
                     own.error.get_or_insert(error.message);
                 }
@@ -193,11 +189,11 @@ impl Repositories for DaemonApiService {
     }
 
     async fn prune_repository(&self, name: &str) -> Result<BackupTaskView, ApiError> {
-        self.queue_task(find_repository(&*self.state().await, name)?.id, None, BackupWork::Prune).await
+        self.queue_task(find_repository(&*self.cluster.current_state().await, name)?.id, None, BackupWork::Prune).await
     }
 
     async fn prune_repository_now(&self, name: &str) -> Result<BackupTaskView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?.id;
         // An ordinary prune deletes only what an earlier one found unneeded. This one deletes files at once, while a
         // restore may still be reading them.
@@ -211,11 +207,11 @@ impl Repositories for DaemonApiService {
     }
 
     async fn repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
-        let _permit = api_permit(&self.0).await?;
-        let worker = workers::open(&self.0, repository).await?;
-        let mut differences = Inventory { api: self, repository, worker: &worker }.compare().await?;
+        let _permit = api_permit(self).await?;
+        let worker = workers::open(self, repository).await?;
+        let mut differences = Inventory { service: self, repository, worker: &worker }.compare().await?;
 
         // A user with limits has the backups of the VMs that they have now.
         if !visibility::everything() {
@@ -230,11 +226,11 @@ impl Repositories for DaemonApiService {
 
     /// Gives up the backups that have vanished or cannot be read. Until then, verifications fail and nothing is pruned.
     async fn accept_repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
-        let _permit = api_permit(&self.0).await?;
-        let worker = workers::open(&self.0, repository).await?;
-        let inventory = Inventory { api: self, repository, worker: &worker };
+        let _permit = api_permit(self).await?;
+        let worker = workers::open(self, repository).await?;
+        let inventory = Inventory { service: self, repository, worker: &worker };
         let differences = inventory.compare().await?;
         let missing: Vec<u64> = differences.missing.iter().map(|(id, _)| *id).collect();
         inventory.forget(&missing).await?;
@@ -247,22 +243,23 @@ impl Repositories for DaemonApiService {
             return Ok(RepositoryLossView { damaged_files: Vec::new(), ..differences.into_view() });
         }
 
-        let deleted = worker.delete_damaged_snapshots().await.map_err(|error| worker_error(&self.0, name, &error))?;
+        let deleted =
+            worker.delete_damaged_snapshots().await.map_err(|error| worker_error(&self.cluster, name, &error))?;
         Ok(RepositoryLossView { damaged_files: deleted, ..differences.into_view() })
     }
 
     async fn verify_repository(&self, name: &str, request: VerifyRepository) -> Result<BackupTaskView, ApiError> {
         let work = BackupWork::Verify { percent: request.percent };
-        self.queue_task(find_repository(&*self.state().await, name)?.id, None, work).await
+        self.queue_task(find_repository(&*self.cluster.current_state().await, name)?.id, None, work).await
     }
 }
 
-impl DaemonApiService {
+impl BackupService {
     /// Refuses if the repository has damage that only this cluster knows of, or can repair.
     async fn check_safe_to_remove(&self, repository: &BackupRepository) -> Result<(), ApiError> {
-        let _permit = api_permit(&self.0).await?;
+        let _permit = api_permit(self).await?;
         // A repository whose storage is gone can be removed.
-        let Ok(worker) = workers::open_for_repairs(&self.0, repository).await else { return Ok(()) };
+        let Ok(worker) = workers::open_for_repairs(self, repository).await else { return Ok(()) };
 
         // Afterwards nobody has the key from which a damaged key file can be rewritten.
         if let Err(error) = self.check_recovery_key_with(&worker, repository).await
@@ -275,7 +272,7 @@ impl DaemonApiService {
         if repository.inventory.backups.is_empty() {
             return Ok(());
         }
-        let missing = Inventory { api: self, repository, worker: &worker }.compare().await?.missing;
+        let missing = Inventory { service: self, repository, worker: &worker }.compare().await?.missing;
         if missing.is_empty() {
             return Ok(());
         }
@@ -289,7 +286,7 @@ impl DaemonApiService {
         old: RepositorySettings,
         change: &SetRepository,
     ) -> Result<RepositorySettings, ApiError> {
-        reject_on_witness(&self.0, "set up a backup repository")?;
+        self.cluster.reject_on_witness("set up a backup repository")?;
         let typed = change.location.as_ref().unwrap_or(&old.location);
         let location: RepositoryLocation = typed
             .parse()
@@ -343,21 +340,21 @@ impl DaemonApiService {
             (None, Some(known)) => OpenWith::Keys(Box::new(known.keys)),
             (None, None) => OpenWith::NewKey,
         };
-        let _permit = api_permit(&self.0).await?;
+        let _permit = api_permit(self).await?;
         let access = access(settings, credentials.clone(), ca_certificates.clone());
-        match self.0.backups.program.open(access, with).await {
+        match self.node_backups.program.open(access, with).await {
             Ok((_, keys)) => Ok(RepositorySecrets { keys, credentials, ca_certificates }),
             // No key was given, but the location has a repository already.
             Err(error) if error.kind == WorkerErrorKind::AlreadyExists => {
-                Err(worker_error(&self.0, name, &error).hint("add --key FILE"))
+                Err(worker_error(&self.cluster, name, &error).hint("add --key FILE"))
             }
-            Err(error) => Err(worker_error(&self.0, name, &error).hint("nothing was changed")),
+            Err(error) => Err(worker_error(&self.cluster, name, &error).hint("nothing was changed")),
         }
     }
 
     pub(super) fn random_id(&self) -> u64 {
         let mut bytes = [0; 8];
-        self.0.minter().fill(&mut bytes);
+        self.cluster.ids.fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
 }

@@ -16,22 +16,17 @@ use super::{
     views,
     workers::{self, api_permit, find_repository, repository_by_id, worker_error},
 };
-use crate::{
-    api_helpers::{DaemonApiService, wait_applied},
-    daemon_context::DaemonContext,
-    name_list_format::format_names,
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{name_list_format::format_names, peers::rpc::ask, services::BackupService};
 
-impl DaemonApiService {
+impl BackupService {
     /// Lets every host open the repository.
     /// Any host may have to back up a VM, so the view has each host's error, and warnings about an unsafe location.
     pub(super) async fn check_from_all_hosts(&self, name: &str) -> Result<RepositoryCheckView, ApiError> {
-        let state = self.state().await;
-        let down = self.down().await;
+        let state = self.cluster.current_state().await;
+        let down = self.cluster.down_nodes().await;
         // Each host first applies the log up to this index, so that it sees a repository that was just added or
         // changed.
-        let index = self.consensus().watch().borrow().applied;
+        let index = self.cluster.consensus.watch().borrow().applied;
         let repository = find_repository(&state, name)?;
 
         let nodes: Vec<(NodeId, String)> = state.hosts().map(|node| (node.id, node.name.clone())).collect();
@@ -39,10 +34,10 @@ impl DaemonApiService {
             if down.contains(&node) {
                 None
             } else if state.level >= BACKUP_INVENTORY_SINCE {
-                rpc_client::query(&self.0, node, ask::InspectRepository(repository.id, index)).await
+                self.peers.query(node, ask::InspectRepository(repository.id, index)).await
             } else {
                 // Older nodes can only open the repository, and report no hazards of its location.
-                let reply = rpc_client::query(&self.0, node, ask::CheckRepository(repository.id, index)).await?;
+                let reply = self.peers.query(node, ask::CheckRepository(repository.id, index)).await?;
                 Some(reply.map(|()| Vec::new()))
             }
         };
@@ -80,8 +75,8 @@ impl DaemonApiService {
     /// Opens the repository as a new cluster would, and repairs what prevents that. Returns a warning if it was
     /// damaged.
     pub(super) async fn check_recovery_key(&self, repository: &BackupRepository) -> Result<Option<String>, ApiError> {
-        let _permit = api_permit(&self.0).await?;
-        let worker = workers::open_for_repairs(&self.0, repository).await?;
+        let _permit = api_permit(self).await?;
+        let worker = workers::open_for_repairs(self, repository).await?;
         self.check_recovery_key_with(&worker, repository).await
     }
 
@@ -92,8 +87,8 @@ impl DaemonApiService {
         repository: &BackupRepository,
     ) -> Result<Option<String>, ApiError> {
         let name = &repository.name;
-        let findings = worker.check_recovery_key().await.map_err(|error| worker_error(&self.0, name, &error))?;
-        report_findings(self, repository, &findings).await;
+        let findings = worker.check_recovery_key().await.map_err(|error| worker_error(&self.cluster, name, &error))?;
+        report_findings(&self.cluster, repository, &findings).await;
 
         // The recovery key only unlocks the repository's key file. Without that file, a new cluster can read nothing.
         if findings.is_key_file_lost {
@@ -125,23 +120,23 @@ fn hazard_text(hazard: &LocationHazard) -> String {
 }
 
 /// Opens a repository from this host, once that has applied the log up to `index`.
-pub(crate) async fn check_repository(daemon: &DaemonContext, id: RepositoryId, index: u64) -> Result<(), ApiError> {
-    inspect_repository(daemon, id, index).await.map(drop)
+pub(crate) async fn check_repository(service: &BackupService, id: RepositoryId, index: u64) -> Result<(), ApiError> {
+    inspect_repository(service, id, index).await.map(drop)
 }
 
 /// Like [`check_repository`], and returns the hazards of its location on this host.
 pub(crate) async fn inspect_repository(
-    daemon: &DaemonContext,
+    service: &BackupService,
     id: RepositoryId,
     index: u64,
 ) -> Result<Vec<LocationHazard>, ApiError> {
-    wait_applied(daemon, index).await?;
-    let repository = repository_by_id(daemon, id)?;
-    let state = daemon.applied();
-    let own_pools = state.pools.values().filter(|pool| pool.node == daemon.identity.node());
+    service.cluster.wait_applied(index).await?;
+    let repository = repository_by_id(&service.cluster, id)?;
+    let state = service.cluster.applied();
+    let own_pools = state.pools.values().filter(|pool| pool.node == service.cluster.identity.node());
     let pools = own_pools.map(|pool| (pool.name.clone(), pool.path.clone().into())).collect();
 
-    let _permit = api_permit(daemon).await?;
-    let worker = workers::open(daemon, &repository).await?;
-    worker.location_hazards(pools).await.map_err(|error| worker_error(daemon, &repository.name, &error))
+    let _permit = api_permit(service).await?;
+    let worker = workers::open(service, &repository).await?;
+    worker.location_hazards(pools).await.map_err(|error| worker_error(&service.cluster, &repository.name, &error))
 }

@@ -7,7 +7,6 @@ use pollux_api::{
     ApiError, CreateVm, ErrorCode, PoolState, PoolView, Protection, RestoreBackup, RestoredVmView, SetVmAffinity,
 };
 use pollux_backup::DiskContents;
-use pollux_http::Storage as _;
 use pollux_state::{
     BackupCommand, ClusterState, Command, VolumeCommand,
     apply::lookup::VmTerm,
@@ -21,8 +20,9 @@ use pollux_state::{
 
 use super::{definition::Definition, reading::reopen_backup, views::backup_id};
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
+    api_errors::refusal_error,
     name_list_format::{derived_volume_name, format_names},
+    services::BackupService,
     snapshots::wait_cloned,
     storage::{find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
     vms::{
@@ -32,11 +32,11 @@ use crate::{
     },
 };
 
-impl DaemonApiService {
+impl BackupService {
     /// Creates the volumes and the VM of a backup, but does not wait for the data: the volumes' writer fetches it while
     /// the guest may already run. With `test`, the VM is that restore test's: unprotected, disconnected, and on one
     /// replica that is filled on demand.
-    pub(super) async fn restore(
+    pub(super) async fn restore_vm(
         &self,
         repository: &BackupRepository,
         backup: u64,
@@ -44,7 +44,7 @@ impl DaemonApiService {
         test: Option<BackupTaskId>,
     ) -> Result<RestoredVmView, ApiError> {
         let is_test = test.is_some();
-        let open = reopen_backup(&self.0, repository, backup).await?;
+        let open = reopen_backup(self, repository, backup).await?;
         let mut definition = Definition::parse(&open.contents)?;
         let disks = &open.contents.disks;
         check_intact(backup, &definition.vm, disks)?;
@@ -56,7 +56,7 @@ impl DaemonApiService {
         // `adapt` may clear the MAC addresses, but the guest's cloud-init configuration still names the old ones.
         let original_macs: Vec<_> = definition.vm.nics.iter().map(|nic| parse_mac(nic.mac.as_ref()?).ok()).collect();
         let names = definition.adapt(disks, &request, is_test, &mut warnings);
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         check_free(&state, &definition.vm, &names, is_test)?;
 
         let pools = self.choose_pools(&definition, disks, request.pools, is_test).await?;
@@ -77,26 +77,26 @@ impl DaemonApiService {
         self.dry_run_restore(&state, &creations, &definition, is_test).await?;
 
         // If a step fails, closing the journal deletes the volumes that were created.
-        let mut journal = VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), &definition.vm.name);
+        let mut journal = VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), &definition.vm.name);
         let mut affinity = SetVmAffinity::default();
         let mut protection = Protection::default();
         let created = async {
             self.create_restored_volumes(creations, &definition, &mut journal).await?;
             let (new, create) =
-                Box::pin(self.plan_restored_vm(&self.applied(), &definition, is_test, &mut warnings)).await?;
+                Box::pin(self.plan_restored_vm(&self.cluster.applied(), &definition, is_test, &mut warnings)).await?;
             if request.new_identity {
                 let spec = definition.hardware.apply(new.spec.clone());
                 warnings.extend(Box::pin(self.renew_cloud_init(&spec, &original_macs)).await?);
             }
             affinity = new.affinity;
             protection = new.protection;
-            self.propose(create).await.map(drop)
+            self.cluster.propose(create).await.map(drop)
         };
         let created = Box::pin(created).await;
-        journal.close(&self.0, created).await?;
+        journal.close(&self.cluster, created).await?;
 
         // The command that creates a VM has no affinity rules or protection, so they are set afterwards.
-        let vm = self.apply_vm_policy(&definition.vm.name, affinity, protection).await?;
+        let vm = self.vms.apply_vm_policy(&definition.vm.name, affinity, protection).await?;
         Ok(RestoredVmView { vm, volumes: names, warnings })
     }
 
@@ -108,12 +108,13 @@ impl DaemonApiService {
         definition: &Definition,
         is_test: bool,
     ) -> Result<(), ApiError> {
-        let with_volumes = dry_run_commands(&self.0, state, creations)?;
+        let with_volumes = self.cluster.dry_run(state, creations)?;
         // The VM is planned again once its volumes exist, and only those warnings are reported.
         let (planned, create) =
             Box::pin(self.plan_restored_vm(&with_volumes, definition, is_test, &mut Vec::new())).await?;
-        dry_run_commands(&self.0, &with_volumes, [&create])?;
-        self.check_new_vm_startable(&planned)
+        self.cluster.dry_run(&with_volumes, [&create])?;
+        self.vms
+            .check_new_vm_startable(&planned)
             .await
             .map_err(|error| error.hint("restore it without --start, and change it with `pollux vm set`"))
     }
@@ -126,11 +127,11 @@ impl DaemonApiService {
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
         for create in creations {
-            self.new_volume(create, journal).await?;
+            self.volumes.new_volume(create, journal).await?;
         }
         for (name, serial) in &definition.serials {
-            let volume = find_volume(&self.applied(), name)?.id;
-            self.propose(VolumeCommand::SetSerial { volume, serial: serial.clone() }.into()).await?;
+            let volume = find_volume(&self.cluster.applied(), name)?.id;
+            self.cluster.propose(VolumeCommand::SetSerial { volume, serial: serial.clone() }.into()).await?;
         }
         Ok(())
     }
@@ -143,7 +144,7 @@ impl DaemonApiService {
         original_macs: &[Option<MacAddr>],
     ) -> Result<Option<String>, ApiError> {
         // A seed disk holds cloud-init's configuration. Without one, there is nothing to renew.
-        let seeds = seed_candidates(&self.applied(), spec);
+        let seeds = seed_candidates(&self.cluster.applied(), spec);
         if seeds.is_empty() {
             return Ok(None);
         }
@@ -153,11 +154,11 @@ impl DaemonApiService {
             nic.mac = mac.unwrap_or(nic.mac);
         }
         // `false`: the guest has been set up before, so cloud-init does not get the full configuration again.
-        let identity = CloneIdentity::new(spec, &original, false, self.0.wall.now());
+        let identity = CloneIdentity::new(spec, &original, false, self.cluster.wall.now());
 
         // The seed disk's data arrives on demand, but its replicas must exist.
-        let state = wait_cloned(&self.0, &seeds).await;
-        let left_out = identity.apply(&state, spec, self.worker()?).await.map_err(|error| {
+        let state = wait_cloned(&self.cluster, &seeds).await;
+        let left_out = identity.apply(&state, spec, self.local.require_volumes()?).await.map_err(|error| {
             let message = format!("cannot give VM {} a new cloud-init identity: {error}", spec.name);
             ApiError::new(ErrorCode::StorageFailed, message).vm(&spec.name)
         })?;
@@ -183,7 +184,7 @@ impl DaemonApiService {
             // A test was validated without NICs. It gets them disconnected, since it has the original's addresses.
             spec.nics.clear();
             for nic in &definition.vm.nics {
-                spec.nics.push(Nic { disconnected: true, ..self.build_nic(nic.clone(), None)? });
+                spec.nics.push(Nic { disconnected: true, ..self.vms.build_nic(nic.clone(), None)? });
             }
         }
         let create = BackupCommand::RestoreVm {
@@ -215,7 +216,7 @@ impl DaemonApiService {
                 restore.test = None;
             }
         }
-        let validate = |vm: &CreateVm| Box::pin(self.validate_new_vm(&state, vm.clone()));
+        let validate = |vm: &CreateVm| Box::pin(self.vms.validate_new_vm(&state, vm.clone()));
 
         let mut accepted = CreateVm {
             placement: SetVmAffinity::default(),
@@ -253,7 +254,7 @@ impl DaemonApiService {
         named: Vec<String>,
         is_test: bool,
     ) -> Result<Vec<Vec<String>>, ApiError> {
-        let pools = self.pools().await?;
+        let pools = self.volumes.pools().await?;
         // A restore test needs only one replica, so it does not take the earlier pools.
         if named.is_empty()
             && !is_test
@@ -263,7 +264,7 @@ impl DaemonApiService {
             return Ok(earlier);
         }
 
-        let mut chosen = if named.is_empty() { self.default_pools(&definition.vm).await? } else { named };
+        let mut chosen = if named.is_empty() { self.volumes.default_pools(&definition.vm).await? } else { named };
         if is_test {
             // A test fetches only what its guest reads, so it needs no room for the whole backup.
             chosen.truncate(1);

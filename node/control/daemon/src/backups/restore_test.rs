@@ -20,11 +20,7 @@ use super::{
     task_error::{TaskError, unless_cancelled},
     workers::{self, worker_error},
 };
-use crate::{
-    api_helpers::DaemonApiService,
-    daemon_context::DaemonContext,
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{cluster_handle::ClusterHandle, peers::rpc::ask, services::BackupService};
 
 /// The interval at which the guest is asked, and at which a failed check is repeated.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,14 +31,14 @@ const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tests a backup: boots it as a temporary VM, waits for the guest to pass the check in `proof`, and removes the VM.
 pub(super) async fn run(
-    api: &DaemonApiService,
+    service: &BackupService,
     &BackupTask { id: task, attempts, .. }: &BackupTask,
     repository: &BackupRepository,
     backup: u64,
     proof: &ProofSettings,
     cancel: &CancellationToken,
 ) -> Result<(), TaskError> {
-    if !clean_up(api, task).await {
+    if !clean_up(&service.cluster, task).await {
         return Err(TaskError::Interrupted("the temporary VM of an earlier attempt cannot be removed".into()));
     }
 
@@ -51,30 +47,30 @@ pub(super) async fn run(
     let request = RestoreBackup { name: Some(name), start: true, ..RestoreBackup::default() };
     let tested = async {
         // Not cancelled halfway, or its journal would stay.
-        let restored = Box::pin(api.restore(repository, backup, request, Some(task))).await?;
+        let restored = Box::pin(service.restore_vm(repository, backup, request, Some(task))).await?;
         let vm = VmId(restored.vm.id);
-        api.0.backups.set_phase(task, "waiting for the guest", 0);
-        unless_cancelled(cancel, async { Ok(test(api, vm, proof).await?) }).await
+        service.node_backups.set_phase(task, "waiting for the guest", 0);
+        unless_cancelled(cancel, async { Ok(test(service, vm, proof).await?) }).await
     };
     let tested = Box::pin(tested).await;
-    clean_up(api, task).await;
+    clean_up(&service.cluster, task).await;
     tested?;
 
     // The repository remembers that the backup has passed, if it may be written.
     if !repository.settings.read_only {
-        let marked = workers::open(&api.0, repository).await?.mark_proven(backup).await;
-        marked.map_err(|error| worker_error(&api.0, &repository.name, &error))?;
+        let marked = workers::open(service, repository).await?.mark_proven(backup).await;
+        marked.map_err(|error| worker_error(&service.cluster, &repository.name, &error))?;
     }
     Ok(())
 }
 
 /// Waits until the guest agent responds and the check, if any, passes. A timeout reports the last reason for failure.
-async fn test(api: &DaemonApiService, vm: VmId, proof: &ProofSettings) -> Result<(), ApiError> {
+async fn test(service: &BackupService, vm: VmId, proof: &ProofSettings) -> Result<(), ApiError> {
     let mut last_failure = "the guest agent has not responded; the guest needs `qemu-guest-agent`".to_owned();
     let attempts = async {
         let mut is_first_check = true;
         loop {
-            let state = api.applied();
+            let state = service.cluster.applied();
             let Some(test_vm) = state.vms.get(&vm) else {
                 return Err(failed("somebody has deleted the temporary VM".into()));
             };
@@ -85,13 +81,13 @@ async fn test(api: &DaemonApiService, vm: VmId, proof: &ProofSettings) -> Result
             let is_windows = test_vm.spec.windows;
             drop(state);
 
-            if probe(api, vm, GuestProbe::Ping).await.is_ok() {
+            if probe(service, vm, GuestProbe::Ping).await.is_ok() {
                 let Some(command) = &proof.check else { return Ok(()) };
                 // A retry that the timeout cuts short must not hide the result of the previous one.
                 if std::mem::take(&mut is_first_check) {
                     last_failure = "the check has not finished".into();
                 }
-                match check(api, vm, command, is_windows).await {
+                match check(service, vm, command, is_windows).await {
                     Ok(Some(0)) => return Ok(()),
                     Ok(Some(code)) => last_failure = format!("the check has failed with exit code {code}"),
                     Ok(None) => last_failure = "the check was killed by a signal".into(),
@@ -120,13 +116,13 @@ fn boot_obstacle(state: &ClusterState, vm: &Vm) -> Option<String> {
 }
 
 /// Runs a shell command in the guest, and returns its exit code.
-async fn check(api: &DaemonApiService, vm: VmId, command: &str, is_windows: bool) -> Result<Option<i64>, RemoteError> {
+async fn check(service: &BackupService, vm: VmId, command: &str, is_windows: bool) -> Result<Option<i64>, RemoteError> {
     let (program, flag) = if is_windows { ("cmd.exe", "/c") } else { ("/bin/sh", "-c") };
     let start = GuestProbe::Start { program: program.into(), arguments: vec![flag.into(), command.into()] };
     let pid =
-        probe(api, vm, start).await?.pid.ok_or_else(|| RemoteError("the guest agent has not started it".into()))?;
+        probe(service, vm, start).await?.pid.ok_or_else(|| RemoteError("the guest agent has not started it".into()))?;
     loop {
-        let status = probe(api, vm, GuestProbe::Status { pid }).await?;
+        let status = probe(service, vm, GuestProbe::Status { pid }).await?;
         if status.exited {
             return Ok(status.exitcode);
         }
@@ -134,23 +130,25 @@ async fn check(api: &DaemonApiService, vm: VmId, command: &str, is_windows: bool
     }
 }
 
-async fn probe(api: &DaemonApiService, vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError> {
-    let owner = api.applied().vms.get(&vm).and_then(|vm| vm.phase.owner());
+async fn probe(service: &BackupService, vm: VmId, probe: GuestProbe) -> Result<GuestProbeReply, RemoteError> {
+    let owner = service.cluster.applied().vms.get(&vm).and_then(|vm| vm.phase.owner());
     let Some(owner) = owner else { return Err(RemoteError("the VM does not run".into())) };
-    rpc_client::query_owner(&api.0, owner.node, ask::ProbeGuest(vm, probe))
+    service
+        .peers
+        .query_owner(owner.node, ask::ProbeGuest(vm, probe))
         .await
         .map_err(|error| RemoteError(error.to_string()))
 }
 
 /// Asks the agent of a restore test's guest on this node. No other guest runs commands for the cluster.
 pub(crate) async fn probe_local_guest(
-    daemon: &DaemonContext,
+    service: &BackupService,
     vm: VmId,
     probe: &GuestProbe,
 ) -> Result<GuestProbeReply, RemoteError> {
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let is_test_vm = state.vms.get(&vm).is_some_and(|vm| state.is_test_vm(vm));
-    match daemon.vms() {
+    match service.local.vms() {
         Some(vms) if is_test_vm => vms.probe(vm, probe).await.map_err(|error| RemoteError(error.to_string())),
         Some(_) | None => Err(RemoteError("the VM is not a restore test".into())),
     }
@@ -201,11 +199,11 @@ pub(super) fn cleanup_step(state: &ClusterState, task: BackupTaskId) -> Option<C
 
 /// Stops and deletes the temporary VM and the volumes of a restore test, retrying each step until a timeout.
 /// False if something is left.
-async fn clean_up(api: &DaemonApiService, task: BackupTaskId) -> bool {
+async fn clean_up(cluster: &ClusterHandle, task: BackupTaskId) -> bool {
     let steps = async {
-        while let Some(step) = cleanup_step(&api.applied(), task) {
+        while let Some(step) = cleanup_step(&cluster.applied(), task) {
             let has_progressed = match step {
-                CleanupStep::Propose(command) => api.propose(*command).await.is_ok(),
+                CleanupStep::Propose(command) => cluster.propose(*command).await.is_ok(),
                 CleanupStep::WaitForStop => false,
             };
             if !has_progressed {

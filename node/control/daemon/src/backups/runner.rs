@@ -2,7 +2,7 @@
 //!
 //! It is level-triggered. An interrupted task stays in the log, and whichever host it is then for claims it again.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{
@@ -20,7 +20,7 @@ use super::{
     task_error::{TaskError, unless_cancelled},
     workers::repository_by_id,
 };
-use crate::api_helpers::{DaemonApiService, proposal};
+use crate::{cluster_handle::ClusterHandle, local_runtime::LocalRuntime, services::BackupService};
 
 /// Backups that one host makes at the same time. It also runs one restore test, and one other task.
 const BACKUPS_MAX: usize = 2;
@@ -69,9 +69,9 @@ fn object_lock_ms(state: &ClusterState, task: &BackupTask) -> Option<u64> {
 
 /// Starts an attempt at each backup task in the log that is for this host, and cancels those that no longer are.
 /// Never returns.
-pub(super) async fn run(api: &DaemonApiService) {
-    let Some(me) = api.0.volumes().map(pollux_pools::NodeStorage::owner) else { return };
-    let mut applied = api.consensus().watch();
+pub(super) async fn run(service: &BackupService) {
+    let Some(me) = service.local.volumes().map(pollux_pools::NodeStorage::owner) else { return };
+    let mut applied = service.cluster.consensus.watch();
     let mut attempts = JoinSet::new();
     let mut running = BTreeMap::<BackupTaskId, RunningTask>::new();
     loop {
@@ -85,18 +85,18 @@ pub(super) async fn run(api: &DaemonApiService) {
             // Backups, restore tests and repository maintenance each have their own limit per host.
             let slot = Slot::of(task);
             let has_room = running.values().filter(|attempt| attempt.slot == slot).count() < slot.capacity();
-            if !has_room || !is_ready(api, &state, task) {
+            if !has_room || !is_ready(&service.local, &state, task) {
                 continue;
             }
 
-            let api = DaemonApiService(Arc::clone(&api.0));
+            let service = service.clone();
             let id = task.id;
             let cancel = CancellationToken::new();
             let object_lock_ms = object_lock_ms(&state, task);
             running.insert(id, RunningTask { slot, cancel: cancel.clone(), object_lock_ms });
             attempts.spawn(Box::pin(async move {
-                attempt(&api, me, id, &cancel).await;
-                api.0.backups.progress.lock().remove(&id);
+                attempt(&service, me, id, &cancel).await;
+                service.node_backups.progress.lock().remove(&id);
                 id
             }));
         }
@@ -136,10 +136,10 @@ fn cancel_outdated(state: &ClusterState, me: Owner, running: &BTreeMap<BackupTas
 }
 
 /// True if the task can begin now. A backup also waits while its VM is starting or cannot be paused.
-fn is_ready(api: &DaemonApiService, state: &ClusterState, task: &BackupTask) -> bool {
+fn is_ready(local: &LocalRuntime, state: &ClusterState, task: &BackupTask) -> bool {
     if task.is_backup()
         && let Some(vm) = task.vm.and_then(|vm| state.vms.get(&vm))
-        && !is_steady(api, vm)
+        && !is_steady(local, vm)
     {
         return false;
     }
@@ -147,35 +147,38 @@ fn is_ready(api: &DaemonApiService, state: &ClusterState, task: &BackupTask) -> 
 }
 
 /// True if the VM stays stopped, or its guest runs here and can be paused. A starting VM would interrupt its backup.
-fn is_steady(api: &DaemonApiService, vm: &Vm) -> bool {
+fn is_steady(local: &LocalRuntime, vm: &Vm) -> bool {
     match vm.phase {
         VmOwnershipPhase::Stopped { .. } => vm.desired != DesiredVmState::Running,
         VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
             // The gate is open only while this node may release the guest's output, so the guest runs here.
-            api.0.vms().and_then(|vms| vms.status(vm.id)).is_some_and(|status| status.gate.is_some())
+            local.vms().and_then(|vms| vms.status(vm.id)).is_some_and(|status| status.gate.is_some())
         }
     }
 }
 
 /// Claims a task in the log, runs it, and reports its result. An attempt that reports nothing leaves the task in the
 /// log, where it is claimed again.
-async fn attempt(api: &DaemonApiService, me: Owner, id: BackupTaskId, cancel: &CancellationToken) {
-    if !commit(api, BackupCommand::ClaimBackupTask { task: id, incarnation: me.incarnation }).await {
+async fn attempt(service: &BackupService, me: Owner, id: BackupTaskId, cancel: &CancellationToken) {
+    if !commit(&service.cluster, BackupCommand::ClaimBackupTask { task: id, incarnation: me.incarnation }).await {
         // The attempt keeps its slot meanwhile, which spaces out the claims.
         tokio::time::sleep(RETRY_DELAY).await;
         return;
     }
     // A user may have cancelled the task since the claim.
-    let Some(task) = api.applied().backups.tasks.get(&id).filter(|task| task.ended.is_none()).cloned() else { return };
+    let Some(task) = service.cluster.applied().backups.tasks.get(&id).filter(|task| task.ended.is_none()).cloned()
+    else {
+        return;
+    };
 
-    api.0.backups.set_phase(id, "opening the repository", 0);
-    let error = match Box::pin(execute(api, &task, cancel)).await {
-        Ok(result) => return report(api, me, id, result).await,
+    service.node_backups.set_phase(id, "opening the repository", 0);
+    let error = match Box::pin(execute(service, &task, cancel)).await {
+        Ok(result) => return report(&service.cluster, me, id, result).await,
         // The task has ended, is for another host, or must start over, so the error is not its result.
         Err(_) if cancel.is_cancelled() => return,
         Err(TaskError::Interrupted(reason)) if task.attempts < BACKUP_ATTEMPTS_MAX => {
             tracing::info!(task = id.0, reason, "a backup task was interrupted, and will be repeated");
-            api.0.backups.set_phase(id, &format!("waiting to try again: {reason}"), 0);
+            service.node_backups.set_phase(id, &format!("waiting to try again: {reason}"), 0);
             // The delay doubles with each attempt.
             let delay = RETRY_DELAY * (1 << task.attempts.saturating_sub(1));
             cancel.run_until_cancelled(tokio::time::sleep(delay)).await;
@@ -191,37 +194,38 @@ async fn attempt(api: &DaemonApiService, me: Owner, id: BackupTaskId, cancel: &C
     // The log stores the error code under its name in the API.
     let code = serde_json::json!(error.code).as_str().unwrap_or_default().to_owned();
     let reason = if error.todo.is_empty() { error.message } else { format!("{}; {}", error.message, error.todo) };
-    report(api, me, id, BackupTaskResult::Failed { code, reason }).await;
+    report(&service.cluster, me, id, BackupTaskResult::Failed { code, reason }).await;
 }
 
-async fn report(api: &DaemonApiService, me: Owner, task: BackupTaskId, result: BackupTaskResult) {
-    commit(api, BackupCommand::EndBackupTask { task, incarnation: me.incarnation, result }).await;
+async fn report(cluster: &ClusterHandle, me: Owner, task: BackupTaskId, result: BackupTaskResult) {
+    commit(cluster, BackupCommand::EndBackupTask { task, incarnation: me.incarnation, result }).await;
 }
 
 /// Proposes until the log has decided. False if it refuses.
-async fn commit(api: &DaemonApiService, command: BackupCommand) -> bool {
-    let entry = api.consensus().propose_until_applied(proposal(&api.0, api.0.minter().next_id(), command.into())).await;
+async fn commit(cluster: &ClusterHandle, command: BackupCommand) -> bool {
+    let entry = cluster.consensus.propose_until_applied(cluster.proposal(command.into())).await;
     entry.outcome.into_result().is_ok()
 }
 
 async fn execute(
-    api: &DaemonApiService,
+    service: &BackupService,
     task: &BackupTask,
     cancel: &CancellationToken,
 ) -> Result<BackupTaskResult, TaskError> {
-    let repository = repository_by_id(&api.0, task.repository)?;
+    let repository = repository_by_id(&service.cluster, task.repository)?;
     match &task.work {
         BackupWork::Backup { full, .. } => {
-            backup_task::run(api, task, &repository, *full, cancel).await.map(BackupTaskResult::BackedUp)
+            backup_task::run(service, task, &repository, *full, cancel).await.map(BackupTaskResult::BackedUp)
         }
-        BackupWork::Prove { backup, proof } => {
-            restore_test::run(api, task, &repository, *backup, proof, cancel).await.map(|()| BackupTaskResult::Passed)
-        }
+        BackupWork::Prove { backup, proof } => restore_test::run(service, task, &repository, *backup, proof, cancel)
+            .await
+            .map(|()| BackupTaskResult::Passed),
         BackupWork::Prune | BackupWork::PruneNow => {
-            unless_cancelled(cancel, async { Ok(maintenance::prune(api, task, &repository).await?) }).await
+            unless_cancelled(cancel, async { Ok(maintenance::prune(service, task, &repository).await?) }).await
         }
         BackupWork::Verify { percent } => {
-            unless_cancelled(cancel, async { Ok(maintenance::verify(api, task, &repository, *percent).await?) }).await
+            unless_cancelled(cancel, async { Ok(maintenance::verify(service, task, &repository, *percent).await?) })
+                .await
         }
     }
 }

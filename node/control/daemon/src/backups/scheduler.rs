@@ -14,7 +14,7 @@ use pollux_state::{
 };
 
 use super::restore_test::{CleanupStep, cleanup_step};
-use crate::api_helpers::DaemonApiService;
+use crate::cluster_handle::ClusterHandle;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The delays before a failed task is repeated, in milliseconds. Together they outlast a stale lock.
@@ -27,13 +27,13 @@ const PURGED_MAX: usize = 256;
 
 /// While this node leads, it proposes the backup work that is due, and purges the recycle bin.
 /// Never returns.
-pub(crate) async fn lead(api: &DaemonApiService) {
+pub(crate) async fn lead(cluster: &ClusterHandle) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let state = api.applied();
-        let now = api.0.wall.now();
-        let leader = *api.consensus().leader().borrow();
-        let is_leader = leader == Some(api.0.identity.node());
+        let state = cluster.applied();
+        let now = cluster.wall.now();
+        let leader = *cluster.consensus.leader().borrow();
+        let is_leader = leader == Some(cluster.identity.node());
         let has_work = !state.backups.is_unused() || !state.recycle_bin.is_empty();
         if !is_leader || !has_work {
             continue;
@@ -41,7 +41,7 @@ pub(crate) async fn lead(api: &DaemonApiService) {
 
         for command in blocking(move || due_commands(&state, now)).await.unwrap_or_default() {
             // The next pass derives the work from the state again, so a failure needs no retry here.
-            if let Err(error) = api.propose(command).await {
+            if let Err(error) = cluster.propose(command).await {
                 tracing::debug!(%error, "scheduled backup work was not committed");
             }
         }
@@ -127,7 +127,7 @@ fn maintenance(state: &ClusterState, repository: &BackupRepository, now: UnixMs)
         let is_same = |task: &&BackupTask| task.repository == repository.id && task.work.kind() == work.kind();
         // A task that has not ended counts as ending now.
         let ends =
-            state.backups.tasks_of(None).filter(is_same).map(|task| task.ended.as_ref().map_or(now, |(at, _)| *at));
+            state.backups.tasks_without_vm().filter(is_same).map(|task| task.ended.as_ref().map_or(now, |(at, _)| *at));
         // A time in the future comes from a wrong clock.
         ends.chain([repository.added]).all(|at| now.abs_diff(at) >= MAINTENANCE_INTERVAL_MS)
     };

@@ -7,56 +7,57 @@ use pollux_http::blocking;
 use pollux_state::backup::{BackupRepository, RepositoryId, SecretsId};
 
 use crate::{
-    daemon_context::DaemonContext,
     node_backups::RepositorySecrets,
-    peers::{rpc::ask, rpc_client},
+    peers::rpc::ask,
     secret_files::{self, delete_unused},
+    services::BackupService,
 };
 
 const SYNCHRONIZE_INTERVAL: Duration = Duration::from_secs(10);
 
-fn path(daemon: &DaemonContext, id: SecretsId) -> PathBuf {
-    secret_files::path(&daemon.dir.repository_secrets(), id)
+fn path(service: &BackupService, id: SecretsId) -> PathBuf {
+    secret_files::path(&service.dir.repository_secrets(), id)
 }
 
-pub(super) fn cache_path(daemon: &DaemonContext, repository: RepositoryId) -> PathBuf {
-    daemon.dir.backup_cache().join(repository.0.to_string())
+pub(super) fn cache_path(service: &BackupService, repository: RepositoryId) -> PathBuf {
+    service.dir.backup_cache().join(repository.0.to_string())
 }
 
 /// The secrets of this name, if this host has them.
-pub(crate) async fn local_secrets(daemon: &DaemonContext, id: SecretsId) -> Option<RepositorySecrets> {
-    secret_files::read(daemon.dir.repository_secrets(), id).await
+pub(crate) async fn local_secrets(service: &BackupService, id: SecretsId) -> Option<RepositorySecrets> {
+    secret_files::read(service.dir.repository_secrets(), id).await
 }
 
-pub(super) async fn store(daemon: &DaemonContext, id: SecretsId, secrets: RepositorySecrets) -> Result<(), ApiError> {
-    secret_files::write(daemon.dir.repository_secrets(), id, secrets, "the repository's key").await
+pub(super) async fn store(service: &BackupService, id: SecretsId, secrets: RepositorySecrets) -> Result<(), ApiError> {
+    secret_files::write(service.dir.repository_secrets(), id, secrets, "the repository's key").await
 }
 
 /// The secrets of a repository, from this host or from another.
 pub(super) async fn fetch(
-    daemon: &DaemonContext,
+    service: &BackupService,
     repository: &BackupRepository,
 ) -> Result<RepositorySecrets, ApiError> {
     let id = repository.settings.secrets;
-    if let Some(secrets) = local_secrets(daemon, id).await {
+    if let Some(secrets) = local_secrets(service, id).await {
         return Ok(secrets);
     }
 
     let found =
-        secret_files::ask_other_hosts(daemon, |node| rpc_client::query(daemon, node, ask::RepositorySecrets(id))).await;
+        secret_files::ask_other_hosts(&service.cluster, |node| service.peers.query(node, ask::RepositorySecrets(id)))
+            .await;
     let secrets = found.ok_or_else(|| {
         let name = &repository.name;
         ApiError::new(ErrorCode::RepositoryUnavailable, format!("no reachable host has the key of repository {name}"))
             .hint(format!("give it again: `pollux repo set {name} --key FILE`, for S3 with --credentials"))
     })?;
-    store(daemon, id, secrets.clone()).await?;
+    store(service, id, secrets.clone()).await?;
     Ok(secrets)
 }
 
 /// Fetches the secrets of all repositories, and deletes the files of former ones. Never returns.
-pub(super) async fn synchronize(daemon: &DaemonContext) {
+pub(super) async fn synchronize(service: &BackupService) {
     loop {
-        let state = daemon.applied();
+        let state = service.cluster.applied();
         let is_unused = state.backups.is_unused();
         let repositories = state.backups.repositories.clone();
         drop(state);
@@ -64,7 +65,7 @@ pub(super) async fn synchronize(daemon: &DaemonContext) {
         // Until a host has the new secrets of a changed repository, its old file may be the last copy of the key.
         let mut has_all = true;
         for repository in repositories.values() {
-            if let Err(error) = fetch(daemon, repository).await {
+            if let Err(error) = fetch(service, repository).await {
                 tracing::debug!(repository = repository.name, %error, "cannot get a repository's key");
                 has_all = false;
             }
@@ -73,10 +74,10 @@ pub(super) async fn synchronize(daemon: &DaemonContext) {
         // `is_unused`: the cluster has never had a repository, so there are no former ones to clean up.
         if has_all && !is_unused {
             let files_of = |repository: &BackupRepository| {
-                [path(daemon, repository.settings.secrets), cache_path(daemon, repository.id)]
+                [path(service, repository.settings.secrets), cache_path(service, repository.id)]
             };
             let needed = repositories.values().flat_map(files_of).collect();
-            let directories = [daemon.dir.repository_secrets(), daemon.dir.backup_cache()];
+            let directories = [service.dir.repository_secrets(), service.dir.backup_cache()];
             // It fails only at shutdown.
             let _ = blocking(move || directories.iter().for_each(|directory| delete_unused(directory, &needed))).await;
         }

@@ -19,7 +19,7 @@ pub(super) fn repository(state: &ClusterState, repository: &BackupRepository) ->
     let RepositorySettings { location, key_confirmed, read_only, object_lock_ms: lock_ms, as_of, timeout_ms, .. } =
         repository.settings.clone();
     // Tasks without a VM include the prunes, and only a prune measures the repository's size.
-    let mut maintenance = state.backups.tasks_of(None).filter(|task| task.repository == repository.id);
+    let mut maintenance = state.backups.tasks_without_vm().filter(|task| task.repository == repository.id);
     let used_bytes = maintenance.find_map(|task| Some(pruned(task)?.used_bytes));
     let BackupRepository { locked_until, added, .. } = *repository;
     RepositoryView {

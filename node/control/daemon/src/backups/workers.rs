@@ -10,11 +10,8 @@ use tokio::sync::SemaphorePermit;
 
 use super::secrets;
 use crate::{
-    api_helpers::{refusal_error, reject_on_witness},
-    daemon_context::DaemonContext,
-    name_list_format::format_names,
-    name_lookup::not_found,
-    node_backups::RepositorySecrets,
+    api_errors::refusal_error, cluster_handle::ClusterHandle, name_list_format::format_names, name_lookup::not_found,
+    node_backups::RepositorySecrets, services::BackupService,
 };
 
 pub(super) fn find_repository<'a>(state: &'a ClusterState, name: &str) -> Result<&'a BackupRepository, ApiError> {
@@ -23,8 +20,8 @@ pub(super) fn find_repository<'a>(state: &'a ClusterState, name: &str) -> Result
     state.backups.repository_named(name).ok_or_else(missing)
 }
 
-pub(super) fn repository_by_id(daemon: &DaemonContext, id: RepositoryId) -> Result<BackupRepository, ApiError> {
-    daemon.applied().backups.repositories.get(&id).cloned().ok_or_else(|| refusal_error(&Refusal::NoSuchRepository))
+pub(super) fn repository_by_id(cluster: &ClusterHandle, id: RepositoryId) -> Result<BackupRepository, ApiError> {
+    cluster.applied().backups.repositories.get(&id).cloned().ok_or_else(|| refusal_error(&Refusal::NoSuchRepository))
 }
 
 /// The repository of this name, or else the only writable one.
@@ -66,46 +63,50 @@ pub(super) fn access(
 }
 
 /// Starts a worker that has opened the repository.
-pub(super) async fn open(daemon: &DaemonContext, repository: &BackupRepository) -> Result<BackupWorker, ApiError> {
-    start(daemon, repository, false).await
+pub(super) async fn open(service: &BackupService, repository: &BackupRepository) -> Result<BackupWorker, ApiError> {
+    start(service, repository, false).await
 }
 
 /// Like [`open`], for a worker that rewrites damaged files unless the repository is read-only.
 pub(super) async fn open_for_repairs(
-    daemon: &DaemonContext,
+    service: &BackupService,
     repository: &BackupRepository,
 ) -> Result<BackupWorker, ApiError> {
-    start(daemon, repository, !repository.settings.read_only).await
+    start(service, repository, !repository.settings.read_only).await
 }
 
 /// Starts a worker, the child process that alone touches the repository. With `repairs`, it rewrites damaged files.
-async fn start(daemon: &DaemonContext, repository: &BackupRepository, repairs: bool) -> Result<BackupWorker, ApiError> {
-    reject_on_witness(daemon, "use a backup repository")?;
-    let RepositorySecrets { keys, credentials, ca_certificates } = secrets::fetch(daemon, repository).await?;
-    let cache = Some(secrets::cache_path(daemon, repository.id));
+async fn start(
+    service: &BackupService,
+    repository: &BackupRepository,
+    repairs: bool,
+) -> Result<BackupWorker, ApiError> {
+    service.cluster.reject_on_witness("use a backup repository")?;
+    let RepositorySecrets { keys, credentials, ca_certificates } = secrets::fetch(service, repository).await?;
+    let cache = Some(secrets::cache_path(service, repository.id));
     let access = RepositoryAccess { cache, repairs, ..access(&repository.settings, credentials, ca_certificates) };
-    let opened = daemon.backups.program.open(access, OpenWith::Keys(Box::new(keys))).await;
-    let (worker, _keys) = opened.map_err(|error| worker_error(daemon, &repository.name, &error))?;
+    let opened = service.node_backups.program.open(access, OpenWith::Keys(Box::new(keys))).await;
+    let (worker, _keys) = opened.map_err(|error| worker_error(&service.cluster, &repository.name, &error))?;
     Ok(worker)
 }
 
 /// Starts a worker for a backup, a prune or a verification, which guests need not wait for.
 pub(super) async fn open_in_background(
-    daemon: &DaemonContext,
+    service: &BackupService,
     repository: &BackupRepository,
 ) -> Result<BackupWorker, ApiError> {
-    let worker = open_for_repairs(daemon, repository).await?;
-    let lowered = worker.run_in_background(&daemon.backups.cgroup).await;
-    lowered.map_err(|error| worker_error(daemon, &repository.name, &error))?;
+    let worker = open_for_repairs(service, repository).await?;
+    let lowered = worker.run_in_background(&service.node_backups.cgroup).await;
+    lowered.map_err(|error| worker_error(&service.cluster, &repository.name, &error))?;
     Ok(worker)
 }
 
 /// Waits until an API request may start a worker.
-pub(super) async fn api_permit(daemon: &DaemonContext) -> Result<SemaphorePermit<'_>, ApiError> {
-    daemon.backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))
+pub(super) async fn api_permit(service: &BackupService) -> Result<SemaphorePermit<'_>, ApiError> {
+    service.node_backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))
 }
 
-pub(super) fn worker_error(daemon: &DaemonContext, repository: &str, error: &WorkerError) -> ApiError {
+pub(super) fn worker_error(cluster: &ClusterHandle, repository: &str, error: &WorkerError) -> ApiError {
     let code = match error.kind {
         WorkerErrorKind::Invalid => ErrorCode::InvalidArgument,
         WorkerErrorKind::WrongKey => ErrorCode::WrongRepositoryKey,
@@ -117,7 +118,7 @@ pub(super) fn worker_error(daemon: &DaemonContext, repository: &str, error: &Wor
         WorkerErrorKind::Damaged => ErrorCode::BackupDamaged,
         WorkerErrorKind::Crashed => ErrorCode::OperationFailed,
     };
-    let node = daemon.identity.name();
+    let node = cluster.identity.name();
     let converted = ApiError::new(code, format!("repository {repository}, on {node}: {error}")).node(node);
     if error.kind == WorkerErrorKind::Damaged {
         return converted.hint(format!("find the affected backups: `pollux repo verify {repository} --read 100`"));

@@ -13,7 +13,10 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use super::{daemon_process_faults, restart_delay, sysrq_host_reset};
-use crate::{daemon_context::DaemonContext, lifecycle::systemd_restart_query, peers::rpc::InjectFaultRpcRequest};
+use crate::{
+    cluster_handle::ClusterHandle, lifecycle::systemd_restart_query, peers::rpc::InjectFaultRpcRequest,
+    services::ChaosService,
+};
 
 /// Longest delay of a datagram or of a disk operation, in milliseconds: anything slower counts as dead.
 const DELAY_MS_MAX: u32 = 10_000;
@@ -34,8 +37,8 @@ pub(super) enum FaultApplyError {
 }
 
 /// Rejects a fault that cannot be injected on this node, before it is proposed.
-pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &InjectFaultRpcRequest) -> Result<(), ApiError> {
-    let name = daemon.identity.name();
+pub(crate) async fn check_injectable(service: &ChaosService, order: &InjectFaultRpcRequest) -> Result<(), ApiError> {
+    let name = service.cluster.identity.name();
     let invalid = |message: String| Err(ApiError::invalid(message).hint("nothing was done; correct the request"));
     let rejected = |why: String, hint: &str| Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).hint(hint));
 
@@ -53,16 +56,16 @@ pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &InjectFault
 
     // Only the fault that kills a VM's QEMU names a VM. That may have migrated or stopped since the request.
     if let Some(vm) = order.vm
-        && !daemon.vms().is_some_and(|vms| vms.has_machine(vm))
+        && !service.local.vms().is_some_and(|vms| vms.has_machine(vm))
     {
         let hint = "nothing was done; see `pollux vm list` for where it is now";
         return rejected(format!("the VM has no process on {name}"), hint);
     }
-    // A reset reboots the whole host, so it has its own checks. `reset_by` is the kernel's trigger file.
+    // A reset reboots the whole host, so it has its own checks.
     if order.kind == FaultKind::Reset {
-        return sysrq_host_reset::check(name, daemon.reset_by.as_deref()).await;
+        return sysrq_host_reset::check(name, service.sysrq_trigger.as_deref()).await;
     }
-    if order.kind.is_storage_fault() && order.storage == StorageFaultTarget::Pools && !has_pools(daemon) {
+    if order.kind.is_storage_fault() && order.storage == StorageFaultTarget::Pools && !has_pools(&service.cluster) {
         let hint = "nothing was done; choose another node, or this node's log";
         return rejected(format!("{name} has no pools"), hint);
     }
@@ -76,13 +79,13 @@ pub(crate) async fn check_injectable(daemon: &DaemonContext, order: &InjectFault
     Ok(())
 }
 
-fn has_pools(daemon: &DaemonContext) -> bool {
-    daemon.applied().pools.values().any(|pool| pool.node == daemon.identity.node())
+fn has_pools(cluster: &ClusterHandle) -> bool {
+    cluster.applied().pools.values().any(|pool| pool.node == cluster.identity.node())
 }
 
 /// Applies the fault until a deadline.
 pub(super) async fn begin(
-    daemon: &DaemonContext,
+    service: &ChaosService,
     order: &InjectFaultRpcRequest,
     until: Instant,
 ) -> Result<(), FaultApplyError> {
@@ -90,22 +93,23 @@ pub(super) async fn begin(
     let delay = Duration::from_millis(order.delay_ms.into());
     // A disk fault hits either the Raft log or the pools, as the request says.
     let inject_storage_fault = |pool_fault, log_fault| match order.storage {
-        StorageFaultTarget::Log => daemon.consensus.inject_log_fault(log_fault, until),
+        StorageFaultTarget::Log => service.cluster.consensus.inject_log_fault(log_fault, until),
         StorageFaultTarget::Pools => {
-            let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
+            let pools = service.local.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
             tracing::info!(pools, "injected a fault into this node's pools");
         }
     };
     match order.kind {
         FaultKind::Kill => {
-            let state = daemon.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
+            let state =
+                service.cluster.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
             // Without the marker, the daemon would restart immediately.
-            restart_delay::write_marker(&daemon.dir, left, state).map_err(io::Error::other)?;
+            restart_delay::write_marker(&service.dir, left, state).map_err(io::Error::other)?;
             daemon_process_faults::kill()?;
         }
         FaultKind::KillVm => {
             let vm = order.vm.ok_or(FaultApplyError::NoVm)?;
-            let vms = daemon.vms().ok_or(FaultApplyError::NoVm)?;
+            let vms = service.local.vms().ok_or(FaultApplyError::NoVm)?;
             vms.kill(vm)?;
         }
         FaultKind::Pause => {
@@ -113,39 +117,40 @@ pub(super) async fn begin(
             tokio::task::spawn_blocking(move || daemon_process_faults::pause(left)).await.map_err(io::Error::from)??
         }
         FaultKind::Restart => daemon_process_faults::restart().await?,
-        FaultKind::Cut => inject_network_fault(daemon, order, LinkFaultKind::Cut, until),
-        FaultKind::Slow => inject_network_fault(daemon, order, LinkFaultKind::Slow(delay), until),
-        FaultKind::Lose => inject_network_fault(daemon, order, LinkFaultKind::Lose(order.loss_percent), until),
+        FaultKind::Cut => inject_network_fault(service, order, LinkFaultKind::Cut, until),
+        FaultKind::Slow => inject_network_fault(service, order, LinkFaultKind::Slow(delay), until),
+        FaultKind::Lose => inject_network_fault(service, order, LinkFaultKind::Lose(order.loss_percent), until),
         FaultKind::Full => inject_storage_fault(InjectedIoFault::Full, InjectedRaftLogFault::Full),
         FaultKind::IoError => inject_storage_fault(InjectedIoFault::IoError, InjectedRaftLogFault::Fails),
         FaultKind::IoSlow => inject_storage_fault(InjectedIoFault::Slow(delay), InjectedRaftLogFault::Slow(delay)),
-        FaultKind::Clock => daemon.wall.inject_skew(order.ahead_ms, until),
+        FaultKind::Clock => service.cluster.wall.inject_skew(order.ahead_ms, until),
         // `reset` returns only if the host was not reset.
-        FaultKind::Reset => return Err(sysrq_host_reset::reset(daemon.reset_by.as_deref()).await.into()),
+        FaultKind::Reset => return Err(sysrq_host_reset::reset(service.sysrq_trigger.as_deref()).await.into()),
     }
     Ok(())
 }
 
 /// Disturbs this node's traffic with the peers that `order` names, or with all other nodes if it names none.
-fn inject_network_fault(daemon: &DaemonContext, order: &InjectFaultRpcRequest, kind: LinkFaultKind, until: Instant) {
-    let state = daemon.applied();
-    let is_affected =
-        |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));
+fn inject_network_fault(service: &ChaosService, order: &InjectFaultRpcRequest, kind: LinkFaultKind, until: Instant) {
+    let state = service.cluster.applied();
+    let is_affected = |node: &&Node| {
+        node.id != service.cluster.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id))
+    };
     let peers: BTreeSet<SocketAddr> = state.nodes.values().filter(is_affected).map(|node| node.address).collect();
     let direction = match order.way {
         FaultWay::Both => LinkFaultDirection::Both,
         FaultWay::In => LinkFaultDirection::In,
         FaultWay::Out => LinkFaultDirection::Out,
     };
-    daemon.endpoint.inject_fault(LinkFault { kind, peers, direction, until });
+    service.peers.endpoint.inject_fault(LinkFault { kind, peers, direction, until });
 }
 
 /// Ends all active effects early.
-pub(super) fn end(daemon: &DaemonContext) {
-    daemon.endpoint.clear_fault();
-    daemon.consensus.clear_log_fault();
-    daemon.wall.clear_skew();
-    if let Some(volumes) = daemon.volumes() {
+pub(super) fn end(service: &ChaosService) {
+    service.peers.endpoint.clear_fault();
+    service.cluster.consensus.clear_log_fault();
+    service.cluster.wall.clear_skew();
+    if let Some(volumes) = service.local.volumes() {
         volumes.clear_fault();
     }
 }

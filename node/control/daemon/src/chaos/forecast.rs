@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::target::FaultTarget;
-use crate::api_helpers::DownNodes;
+use crate::cluster_handle::DownNodes;
 
 /// The highest packet loss and delay that stopped no VM in a lab. Beyond them the forecast is that of a total failure.
 const TOLERATED_LOSS_PERCENT: u8 = 25;

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::{api_helpers::reject_requests_while, nodes::host_info::boot_id};
+use crate::{lifecycle::unavailable_api::reject_requests_while, nodes::host_info::boot_id};
 
 /// The marker file. A reboot invalidates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

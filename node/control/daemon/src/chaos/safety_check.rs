@@ -1,7 +1,6 @@
 //! The safety check before a fault: the user must accept every existing or resulting problem.
 
 use pollux_api::{ApiError, ErrorCode, FaultForecast, InjectFault, Problem, ProblemCode, VmFate, VmForecast};
-use pollux_http::Cluster as _;
 use pollux_state::{
     ClusterState,
     frozen_reason_texts::vm_outage,
@@ -10,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{forecast, target::FaultTarget};
-use crate::api_helpers::{DaemonApiService, down_from_views};
+use crate::{cluster_handle::down_from_views, services::ChaosService};
 
 /// Refuses a fault for the first problem that the request does not accept.
 pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) -> Result<(), ApiError> {
@@ -25,7 +24,7 @@ pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) 
         .hint(first.advice_or_accept()))
 }
 
-impl DaemonApiService {
+impl ChaosService {
     /// The outcome for each VM, and the blocking problems that the request does not accept.
     pub(super) async fn assess_fault(
         &self,
@@ -33,7 +32,7 @@ impl DaemonApiService {
         target: FaultTarget<'_>,
         request: &InjectFault,
     ) -> Result<FaultForecast, ApiError> {
-        let cluster = self.cluster().await?;
+        let cluster = self.monitoring.cluster_status().await?;
         let vms = forecast::vms(state, down_from_views(&cluster.nodes), target, request);
         let node = target.node;
         // Existing problems block a fault too: the cluster should be healthy before it is tested.

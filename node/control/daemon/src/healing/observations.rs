@@ -9,25 +9,34 @@ use pollux_pools::PoolUsage;
 use pollux_state::{ClusterState, id::ReplicaId, volume::Volume};
 
 use crate::{
-    api_helpers::DaemonApiService,
-    peers::{rpc::ask, rpc_client, status_queries::StatusQuery},
+    peers::{rpc::ask, status_queries::StatusQuery},
+    services::HealingService,
     storage::usage_on,
 };
 
-impl DaemonApiService {
+impl HealingService {
     /// The time and the health of the nodes.
     pub(crate) fn observations(&self, health: &NodeHealthMap) -> Observations {
-        Observations { now: self.0.wall.now(), nodes: health.clone().unwrap_or_default(), ..Observations::default() }
+        Observations {
+            now: self.cluster.wall.now(),
+            nodes: health.clone().unwrap_or_default(),
+            ..Observations::default()
+        }
     }
 
     /// The reports of the pools on the nodes that are up.
     pub(crate) async fn pool_reports(&self, state: &ClusterState, seen: &Observations) -> Vec<PoolUsage> {
         let with_pools: BTreeSet<_> = state.pools.values().map(|pool| pool.node).collect();
-        usage_on(&self.0, &(&with_pools - &seen.down())).await
+        usage_on(&self.peers, &(&with_pools - &seen.down())).await
     }
 
     /// Adds the pools' `reports`, and the replicas that are behind and do not catch up although their host is up.
-    pub(crate) async fn add_storage(&self, state: &ClusterState, reports: &[PoolUsage], seen: &mut Observations) {
+    pub(crate) async fn add_storage_observations(
+        &self,
+        state: &ClusterState,
+        reports: &[PoolUsage],
+        seen: &mut Observations,
+    ) {
         for PoolUsage { pool, space } in reports {
             let Ok(capacity) = space else {
                 // The value is how long the pool has been failing. One report cannot tell; the leader measures it over
@@ -54,7 +63,7 @@ impl DaemonApiService {
             outside.any(|id| state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node)))
         };
         let query = StatusQuery::of_volumes(state, state.degraded_volumes().filter(is_behind), &down);
-        let replicas = query.send(&self.0).await.into_values().flat_map(|status| status.replicas);
+        let replicas = query.send(&self.peers).await.into_values().flat_map(|status| status.replicas);
         // `reached` is false if the volume's writer cannot reach that replica, which therefore cannot catch up.
         seen.stalled = replicas.filter(|replica| !replica.reached).map(|replica| ReplicaId(replica.id)).collect();
     }
@@ -66,7 +75,7 @@ impl DaemonApiService {
         // Loads are in thousandths of one CPU, so that hosts and VMs of different sizes can be compared.
         let down = seen.down();
         let hosts = || state.hosts().filter(|node| !down.contains(&node.id));
-        let means = join_all(hosts().map(|node| rpc_client::query(&self.0, node.id, ask::MeanCpuUsage))).await;
+        let means = join_all(hosts().map(|node| self.peers.query(node.id, ask::MeanCpuUsage))).await;
 
         let mut load = CpuLoad::default();
         for (node, mean) in hosts().zip(means) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, ClusterSettingsView, ErrorCode, HealingView, SetClusterSettings};
+use pollux_api::{ApiError, ClusterSettingsView, ErrorCode, HealingView, SetClusterSettings, SetHaRestartMode};
 use pollux_healing::replica_placement::ReplicaPlacer;
 use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
@@ -12,7 +12,7 @@ use pollux_state::{
     volume::Volume,
 };
 
-use crate::api_helpers::DaemonApiService;
+use crate::services::HealingService;
 
 pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
     let rebuild_after_s = state.settings.rebuild_after_ms().map(|ms| ms / 1000);
@@ -49,7 +49,29 @@ pub(crate) fn command(state: &ClusterState, request: &SetClusterSettings) -> Res
     Ok(Command::ChangeSettings { rebuild, auto_balance: request.auto_balance })
 }
 
-impl DaemonApiService {
+impl HealingService {
+    /// Pauses automatic restarts, or allows them although many nodes are unresponsive at once (a storm).
+    pub(crate) async fn set_healing(&self, request: SetHaRestartMode) -> Result<HealingView, ApiError> {
+        let now = self.cluster.wall.now();
+        // The log stores deadlines. An omitted duration becomes 0, which ends that override.
+        let until = |time: Option<u64>| time.map_or(0, |seconds| now.saturating_add(seconds.saturating_mul(1000)));
+        let healing = HaRestartOverrides {
+            paused_until: until(request.pause_s),
+            despite_storm_until: until(request.despite_storm_s),
+        };
+        self.cluster.propose(Command::SetHealing { healing }).await?;
+        Ok(pause_view(healing, now))
+    }
+
+    pub(crate) async fn settings(&self) -> Result<ClusterSettingsView, ApiError> {
+        Ok(view(&self.cluster.applied(), self.cluster.wall.now()))
+    }
+
+    pub(crate) async fn set_settings(&self, request: SetClusterSettings) -> Result<ClusterSettingsView, ApiError> {
+        self.cluster.propose(command(&*self.cluster.current_state().await, &request)?).await?;
+        self.settings().await
+    }
+
     /// The entry that gives a volume so many replicas. Only a user can choose a replica to delete.
     pub(crate) async fn replica_count_command(
         &self,
@@ -72,9 +94,9 @@ impl DaemonApiService {
                 .hint(hint));
         }
 
-        let mut seen = self.observations(&self.health().await);
+        let mut seen = self.observations(&self.cluster.health().await);
         let reports = self.pool_reports(state, &seen).await;
-        self.add_storage(state, &reports, &mut seen).await;
+        self.add_storage_observations(state, &reports, &mut seen).await;
 
         let mut placer = ReplicaPlacer::new(state, &seen);
         let mut pools = BTreeSet::new();

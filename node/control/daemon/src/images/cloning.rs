@@ -1,9 +1,9 @@
 //! Clones the volumes of an image, after copying them to the pools that lack them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode, VolumeFromImage, VolumeView};
-use pollux_http::{Storage as _, caller::with_caller};
+use pollux_http::caller::inherit_caller;
 use pollux_pools::{HeldIdleVolume, VolumeHoldError};
 use pollux_state::{
     ClusterState, Command, ImageCommand,
@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use super::find_image;
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, hold_error, refusal_error, reject_on_witness},
+    api_errors::{hold_error, refusal_error},
+    services::ImageService,
     snapshots::wait_settled,
     storage::{
         find_pool_ids, pools,
@@ -60,13 +61,13 @@ impl NewVolume {
     }
 }
 
-impl DaemonApiService {
-    pub(super) async fn create_volume_from_image(
+impl ImageService {
+    pub(crate) async fn create_volume_from_image(
         &self,
         image: &str,
         request: VolumeFromImage,
     ) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         // Only a template can have several volumes, and one new volume cannot stand for them.
         let [disk] = &find_image(&state, image)?.volumes[..] else {
             let hint = format!("create a VM from it: `pollux vm create NAME --from {image}`");
@@ -79,14 +80,14 @@ impl DaemonApiService {
             find_pool_ids(&state, &request.pools)?
         };
         let volume = NewVolume::clone_of(&state, disk.volume, request.name.clone(), request.size_bytes, pools)?;
-        dry_run_commands(&self.0, &state, [&volume.create_empty()])?;
-        pools::check_size(&self.0, &volume.pools, volume.size).await?;
+        self.cluster.dry_run(&state, [&volume.create_empty()])?;
+        pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
 
-        self.with_journal(&request.name, move |api, journal| {
-            Box::pin(async move { api.create_volumes(&[volume], journal).await })
+        self.with_journal(&request.name, move |service, journal| {
+            Box::pin(async move { service.create_volumes(&[volume], journal).await })
         })
         .await?;
-        self.volume(&request.name).await
+        self.volumes.volume(&request.name).await
     }
 
     /// Runs `work` to its end even if the client leaves. If it fails, the volumes that it created are deleted.
@@ -100,15 +101,15 @@ impl DaemonApiService {
         + Send
         + 'static,
     ) -> Result<T, ApiError> {
-        let api = Self(Arc::clone(&self.0));
-        let mut journal = VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), name);
-        let running = with_caller(async move {
-            let result = work(&api, &mut journal).await;
+        let service = self.clone();
+        let mut journal = VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), name);
+        let running = inherit_caller(async move {
+            let result = work(&service, &mut journal).await;
             let outcome = result.as_ref().map(drop).map_err(ApiError::clone);
-            journal.close(&api.0, outcome).await?;
+            journal.close(&service.cluster, outcome).await?;
             result
         });
-        let result = self.worker()?.run_detached(running).await;
+        let result = self.local.require_volumes()?.run_detached(running).await;
         result.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").hint("see `pollux volume list`")))
     }
 
@@ -129,12 +130,12 @@ impl DaemonApiService {
                 }
                 command = ImageCommand::CloneImage { of, name, size, pools }.into();
             }
-            created.push(self.new_volume(command, journal).await?);
+            created.push(self.volumes.new_volume(command, journal).await?);
         }
 
         // Without reflinks a clone is a full copy, which can take hours.
-        wait_settled(&self.0, &created).await;
-        let state = self.applied();
+        wait_settled(&self.cluster, &created).await;
+        let state = self.cluster.applied();
         let mut pending = created.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         // A replica that is still pending now has failed, or its node is down.
         let Some((_, replica)) = pending.next() else { return Ok(()) };
@@ -144,7 +145,7 @@ impl DaemonApiService {
             && replica.failed.is_some()
             && state.images.cached.contains_key(&source)
         {
-            self.propose(ImageCommand::UncacheImage { replica: source }.into()).await?;
+            self.cluster.propose(ImageCommand::UncacheImage { replica: source }.into()).await?;
         }
         let pool = state.pool_location(replica.pool);
         let reason = replica.failed.as_deref().unwrap_or("its node does not respond");
@@ -156,9 +157,9 @@ impl DaemonApiService {
     async fn cache_image(&self, of: VolumeId, pool: PoolId, journal: &mut VmCreationJournal) -> Result<(), ApiError> {
         let deadline = Instant::now() + Duration::from_millis(CLONE_MS_MAX);
         while self.size_if_missing(of, pool)?.is_some() {
-            reject_on_witness(&self.0, "copy an image")?;
+            self.cluster.reject_on_witness("copy an image")?;
             // The hold also keeps others from making the same copy.
-            match self.worker()?.hold(of, VolumeHoldPurpose::Export).await {
+            match self.local.require_volumes()?.hold(of, VolumeHoldPurpose::Export).await {
                 Ok(mut image) => {
                     let copying = async {
                         // The previous holder may have made the copy.
@@ -181,7 +182,7 @@ impl DaemonApiService {
 
     /// The size of an image's volume, if `pool` has no copy of it to clone from.
     fn size_if_missing(&self, of: VolumeId, pool: PoolId) -> Result<Option<u64>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let Some(image) = state.volumes.get(&of) else {
             return Err(refusal_error(&pollux_state::Refusal::NoSuchVolume(of.to_string())));
         };
@@ -199,19 +200,20 @@ impl DaemonApiService {
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
         // The copy fails beyond this limit, instead of filling the pool.
-        let data_max = self.writable_bytes(&[self.applied().pool_location(pool)]).await?;
-        let name = format!("image-copy-{:.8}", self.0.minter().next_id().to_string());
-        let volume = self.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
-        wait_for_replicas(&self.0, volume).await?;
+        let data_max = self.volumes.writable_bytes(&[self.cluster.applied().pool_location(pool)]).await?;
+        let name = format!("image-copy-{:.8}", self.cluster.ids.next_id().to_string());
+        let volume = self.volumes.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
+        wait_for_replicas(&self.cluster, volume).await?;
 
-        let mut copy = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let mut copy =
+            self.local.require_volumes()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
         // The release raises the generation once. A higher one means that somebody else has used the copy since.
         let expect = copy.generation().next();
         let copied = pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error);
         let released = copy.release(copied.is_ok()).await.map_err(hold_error);
         copied.and(released)?;
 
-        self.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
+        self.cluster.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
     }
 }
 

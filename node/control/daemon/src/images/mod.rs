@@ -3,12 +3,9 @@
 mod cloning;
 mod new_vm;
 
-use pollux_api::{
-    AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, ImportExportJobView, ImportImage,
-    ImportMachine, UserRole, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
-};
+use pollux_api::{AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, UserRole};
 use pollux_cloud_init::cidata;
-use pollux_http::{Images, caller};
+use pollux_http::caller;
 use pollux_state::{
     ClusterState, Command, ImageCommand, VolumeCommand,
     id::{VmId, VolumeId},
@@ -18,29 +15,29 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands},
     name_lookup::{find_vm, not_found},
-    storage::{find_volume, transfers::TransferRequest},
+    services::ImageService,
+    storage::find_volume,
     vms::{
         clone_identity::{read_seed, seed_candidates},
         spec_conversions::{annotations_from_api, settings_to_api},
     },
 };
 
-impl Images for DaemonApiService {
-    async fn images(&self) -> Result<Vec<ImageView>, ApiError> {
-        let state = self.applied();
+impl ImageService {
+    pub(crate) async fn images(&self) -> Result<Vec<ImageView>, ApiError> {
+        let state = self.cluster.applied();
         Ok(state.images.named.iter().map(|(name, image)| view(&state, name, image)).collect())
     }
 
-    async fn image(&self, name: &str) -> Result<ImageView, ApiError> {
-        let state = self.applied();
+    pub(crate) async fn image(&self, name: &str) -> Result<ImageView, ApiError> {
+        let state = self.cluster.applied();
         Ok(view(&state, name, find_image(&state, name)?))
     }
 
     /// Turns a volume into a read-only image, or a stopped VM into a template: an image with the VM's settings.
-    async fn add_image(&self, request: AddImage) -> Result<ImageView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn add_image(&self, request: AddImage) -> Result<ImageView, ApiError> {
+        let state = self.cluster.current_state().await;
         let (volumes, vm) = match (&request.volume, &request.vm) {
             (Some(volume), None) => {
                 let volume = find_volume(&state, volume)?.id;
@@ -66,49 +63,23 @@ impl Images for DaemonApiService {
         let ids: Vec<_> = volumes.iter().map(|disk| disk.volume).collect();
         commands.push(add_command(&request, volumes, vm));
         // The dry run comes first, so that a refused image changes nothing.
-        dry_run_commands(&self.0, &state, &commands)?;
+        self.cluster.dry_run(&state, &commands)?;
 
         // Each pool later clones its own replica, so all replicas must have the same content.
         Box::pin(self.resync_replicas(&ids)).await?;
         for command in commands {
-            self.propose(command).await?;
+            self.cluster.propose(command).await?;
         }
         self.image(&request.name).await
     }
 
-    async fn delete_image(&self, name: &str) -> Result<ImageView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn delete_image(&self, name: &str) -> Result<ImageView, ApiError> {
+        let state = self.cluster.current_state().await;
         let last = view(&state, name, find_image(&state, name)?);
-        self.propose(ImageCommand::DeleteImage { name: name.to_owned() }.into()).await?;
+        self.cluster.propose(ImageCommand::DeleteImage { name: name.to_owned() }.into()).await?;
         Ok(last)
     }
 
-    async fn vm_from_image(&self, name: &str, request: VmFromImage) -> Result<VmView, ApiError> {
-        Box::pin(self.create_vm_from_image(name, request)).await
-    }
-
-    async fn plan_vm_from_image(&self, name: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
-        Box::pin(self.preview_vm_from_image(name, request)).await
-    }
-
-    async fn volume_from_image(&self, name: &str, request: VolumeFromImage) -> Result<VolumeView, ApiError> {
-        Box::pin(self.create_volume_from_image(name, request)).await
-    }
-
-    async fn import_image(&self, request: ImportImage) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::StreamedImage(request)).await
-    }
-
-    async fn import_machine(&self, request: ImportMachine) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::StreamedVm(Box::new(request))).await
-    }
-
-    async fn plan_machine_import(&self, request: ImportMachine) -> Result<VmPlan, ApiError> {
-        Box::pin(self.plan_streamed_vm(request)).await
-    }
-}
-
-impl DaemonApiService {
     /// The disks that a template keeps. Each VM that is made from it gets its own cloud-init disk and TPM.
     async fn template_disks(&self, state: &ClusterState, vm: &Vm) -> Result<Vec<AttachedDisk>, ApiError> {
         let seeds = Box::pin(self.cloud_init_disks(state, vm)).await?;
@@ -127,9 +98,9 @@ impl DaemonApiService {
         if candidates.is_empty() || vm.phase.owner().is_some() {
             return Ok(Vec::new());
         }
-        crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
+        self.cluster.reject_on_witness("add an image")?;
         // The candidates are known only by their size. To read them, this node holds them, which makes it their writer.
-        let mut held = Box::pin(crate::snapshots::hold(self.worker()?, &candidates)).await?;
+        let mut held = Box::pin(crate::snapshots::hold(self.local.require_volumes()?, &candidates)).await?;
         let mut contents = Vec::new();
         for volume in &mut held {
             contents.push(read_seed(volume.disk()).await);
@@ -152,8 +123,8 @@ impl DaemonApiService {
 
     /// Replicas may differ after a crash until the volume is opened, but each pool clones its own.
     async fn resync_replicas(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
-        crate::api_helpers::reject_on_witness(&self.0, "add an image")?;
-        let storage = self.worker()?;
+        self.cluster.reject_on_witness("add an image")?;
+        let storage = self.local.require_volumes()?;
         // Holding the volumes opens them, and waits a moment for their resync.
         let held = Box::pin(crate::snapshots::hold(storage, volumes)).await?;
         let replicas_agree = |id: &VolumeId| {

@@ -13,7 +13,7 @@ use pollux_state::{ClusterState, id::PoolId, image::Image, vm::DiskRole};
 
 use super::{cloning::NewVolume, find_image, view};
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, reject_on_witness},
+    services::ImageService,
     storage::{
         find_pool_ids, find_volume, pools,
         transfers::vm_from_image::{InitialFirmware, check_name_free, disk_name, seed_name},
@@ -30,29 +30,29 @@ struct PlannedVm {
     validated: ValidatedNewVm,
 }
 
-impl DaemonApiService {
-    pub(super) async fn preview_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
-        let state = self.state().await;
+impl ImageService {
+    pub(crate) async fn preview_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
+        let state = self.cluster.current_state().await;
         let PlannedVm { vm, validated, .. } = self.plan_from_image(&state, image, request).await?;
-        let waits_for = self.missing_prerequisites(&validated).await?.unwrap_or_default();
+        let waits_for = self.vms.missing_prerequisites(&validated).await?.unwrap_or_default();
         Ok(VmPlan { revision: None, waits_for, ..plan(&state, &validated.result, &vm.name)? })
     }
 
     /// Clones the image's volumes, writes the cloud-init disk (`seed`) if there is one, and creates the VM.
-    pub(super) async fn create_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmView, ApiError> {
+    pub(crate) async fn create_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmView, ApiError> {
         let name = request.vm.name.clone();
         let PlannedVm { vm, volumes, seed, validated } =
-            self.plan_from_image(&*self.state().await, image, request).await?;
-        self.check_new_vm_startable(&validated).await?;
+            self.plan_from_image(&*self.cluster.current_state().await, image, request).await?;
+        self.vms.check_new_vm_startable(&validated).await?;
         // The work goes on if the client leaves, and a failure deletes the volumes that it created.
-        self.with_journal(&name, move |api, journal| {
+        self.with_journal(&name, move |service, journal| {
             Box::pin(async move {
-                api.create_volumes(&volumes, journal).await?;
+                service.create_volumes(&volumes, journal).await?;
                 if let Some((volume, content)) = seed {
-                    let volume = find_volume(&api.applied(), &volume)?.id;
-                    api.write_small_volume(volume, content).await?;
+                    let volume = find_volume(&service.cluster.applied(), &volume)?.id;
+                    service.volumes.write_small_volume(volume, content).await?;
                 }
-                api.finish_vm_creation(vm, InitialFirmware::default(), &validated.nvram, journal).await
+                service.vms.finish_vm_creation(vm, InitialFirmware::default(), &validated.nvram, journal).await
             })
         })
         .await
@@ -71,13 +71,13 @@ impl DaemonApiService {
         let mut vm = request.vm.with_image(&view(state, name, image));
         check_name_free(state, &vm.name)?;
         // This chooses a host if the request names none. The default pools depend on it.
-        self.spread(state, &mut vm, &request.pools).await?;
-        let pools = find_pool_ids(state, &self.pools_or_default(&request.pools, vm.node.as_deref()).await?)?;
+        self.vms.spread_over_hosts(state, &mut vm, &request.pools).await?;
+        let pools = find_pool_ids(state, &self.volumes.pools_or_default(&request.pools, vm.node.as_deref()).await?)?;
 
         let (mut disks, others) = image_volumes(state, image, &mut vm, request.disk_bytes, &pools)?;
         let mut seed = None;
         if let Some(settings) = request.cloud_init {
-            reject_on_witness(&self.0, "write a cloud-init disk")?;
+            self.cluster.reject_on_witness("write a cloud-init disk")?;
             let name = seed_name(state, &vm.name)?;
             let content = self.build_seed(&mut vm, settings)?;
             disks.push(NewVolume { of: None, name: name.clone(), size: DISK_BYTES as u64, pools: pools.clone() });
@@ -88,11 +88,11 @@ impl DaemonApiService {
         let volumes = [disks, others].concat();
 
         let commands: Vec<_> = volumes.iter().map(NewVolume::create_empty).collect();
-        let with_volumes = dry_run_commands(&self.0, state, &commands)?;
-        let validated = Box::pin(self.validate_new_vm(&with_volumes, vm.clone())).await?;
+        let with_volumes = self.cluster.dry_run(state, &commands)?;
+        let validated = Box::pin(self.vms.validate_new_vm(&with_volumes, vm.clone())).await?;
         validated.check_caps(limits, priority)?;
         let largest = volumes.iter().map(|volume| volume.size).max().unwrap_or_default();
-        pools::check_size(&self.0, &pools, largest).await?;
+        pools::check_size(&self.volumes, &pools, largest).await?;
         Ok(PlannedVm { vm, volumes, seed, validated })
     }
 
@@ -101,7 +101,8 @@ impl DaemonApiService {
         let invalid =
             |setting: &str, error: &dyn std::error::Error| ApiError::invalid(format!("invalid {setting}: {error}"));
         let CloudInit { hostname, ssh_keys: keys, user_data, addresses } = settings;
-        let macs = vm.nics.iter_mut().map(|nic| parse_mac(nic.mac.get_or_insert_with(|| self.new_mac().to_string())));
+        let macs =
+            vm.nics.iter_mut().map(|nic| parse_mac(nic.mac.get_or_insert_with(|| self.vms.new_mac().to_string())));
         let macs = macs.collect::<Result<Vec<_>, _>>()?;
 
         let hostname = hostname.unwrap_or_else(|| vm.name.clone());
@@ -119,7 +120,7 @@ impl DaemonApiService {
 
         let seed = CloudInitSeed {
             // cloud-init runs its setup once per instance ID, so the ID must differ from any that the image has seen.
-            instance: format!("{}-{}", vm.name, self.0.wall.now()),
+            instance: format!("{}-{}", vm.name, self.cluster.wall.now()),
             hostname,
             keys,
             user_data,

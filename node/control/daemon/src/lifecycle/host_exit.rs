@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{api_helpers::DaemonApiService, daemon_context::DaemonContext, name_list_format::format_names};
+use crate::{cluster_handle::ClusterHandle, name_list_format::format_names};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for one request to the leader.
@@ -42,13 +42,13 @@ enum ExitCheckError {
 
 /// The exit of this daemon, with no other to follow at once.
 pub(crate) struct HostExit {
-    api: DaemonApiService,
+    cluster: Arc<ClusterHandle>,
     verdict: watch::Sender<ExitVerdict>,
 }
 
 impl HostExit {
-    pub(crate) fn new(daemon: &Arc<DaemonContext>) -> Self {
-        Self { api: DaemonApiService(daemon.clone()), verdict: watch::Sender::new(ExitVerdict::Undecided) }
+    pub(crate) fn new(cluster: Arc<ClusterHandle>) -> Self {
+        Self { cluster, verdict: watch::Sender::new(ExitVerdict::Undecided) }
     }
 
     /// Announces the exit, and keeps the verdict current: other nodes may exit or fail at any time.
@@ -97,9 +97,9 @@ impl HostExit {
     /// Announces this daemon's exit in the log, and decides whether any guest still needs this node (ADR 0068). If the
     /// exit will end the quorum, it commits that too, so that the guests that need one shut down first.
     async fn check(&self) -> Result<ExitVerdict, ExitCheckError> {
-        let consensus = self.api.consensus();
+        let consensus = &self.cluster.consensus;
         let me = consensus.node();
-        let state = self.api.applied();
+        let state = self.cluster.applied();
         // A node that is no longer in the cluster has neither a vote nor replicas that a guest could need.
         let Some(incarnation) = state.nodes.get(&me).map(|node| node.incarnation) else { return Ok(ExitVerdict::Free) };
         // Below this level, older nodes do not know the entries that follow. In a cluster of one node all guests are
@@ -110,12 +110,12 @@ impl HostExit {
 
         let health = consensus.liveness(LEADER_TIMEOUT).await?;
         if !state.shutdowns.exiting.contains(&me) {
-            self.api.propose(Command::AnnounceExit { incarnation }).await?;
+            self.cluster.propose(Command::AnnounceExit { incarnation }).await?;
         }
         // This read follows the announcement, so it shows every node that has announced its exit before this one.
         consensus.linearizable(LEADER_TIMEOUT).await?;
 
-        let shutdowns = self.api.applied().shutdowns.clone();
+        let shutdowns = self.cluster.applied().shutdowns.clone();
         let ends_quorum = match shutdowns.quorum_outlook(&consensus.status().voters, &health) {
             QuorumOutlook::Holds => false,
             QuorumOutlook::Ends => true,
@@ -125,11 +125,11 @@ impl HostExit {
         if ends_quorum && !shutdowns.is_cluster_stopping() {
             tracing::warn!("the quorum ends with this shutdown; the guests that need it shut down first");
             // The entry makes the owners shut those guests down. The next check then waits for them.
-            self.api.propose(Command::EndQuorum { incarnation }).await?;
+            self.cluster.propose(Command::EndQuorum { incarnation }).await?;
             return Ok(ExitVerdict::Undecided);
         }
 
-        let state = self.api.applied();
+        let state = self.cluster.applied();
         let down = down_nodes(&health);
         // Wait for guests that have to shut down, unless their host is down and cannot report it. They need this node
         // for its vote if the quorum ends, or else as their owner, their secondary or the host of a disk.

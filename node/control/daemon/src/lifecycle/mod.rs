@@ -5,3 +5,4 @@ pub(crate) mod run;
 pub(crate) mod shutdown;
 pub(crate) mod startup_entries;
 pub(crate) mod systemd_restart_query;
+pub(crate) mod unavailable_api;

@@ -3,12 +3,11 @@
 use std::{
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
-use futures::future::{LocalBoxFuture, join, join3, join5};
-use metrics_exporter_prometheus::PrometheusHandle;
+use futures::future::{LocalBoxFuture, join, join4, join5};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry,
     VmActorSharedContext, WitnessPlatform,
@@ -21,39 +20,36 @@ use pollux_image::{QemuImg, QemuImgLimits};
 use pollux_link::{BandwidthBudget, ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
 use pollux_pools::{NodeStorage, ScrubSettings};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
-use pollux_stamps::{IdGenerator, WallClock};
+use pollux_stamps::IdGenerator;
 use pollux_state::{Proposal, id::Owner};
 use pollux_state_dir::{
     cluster_identity_switch,
     dir::{self, NodeConfigFile, StateDir},
 };
 use pollux_vm::{VmReplicatedState, VmTimeouts};
-use pollux_wire::rpc_error_codes::RemoteError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::{
-    net::TcpListener,
-    sync::{SetOnce, watch},
-};
+use tokio::net::TcpListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::https::{self, HttpsSettings},
-    api_helpers::DaemonApiService,
     backups::{self, DaemonRestoreSource},
     chaos,
     cluster_log::{self, ConsensusWithMetrics},
-    daemon_context::DaemonContext,
+    daemon::{Daemon, DaemonParts},
     error::DaemonRunError,
-    jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
+    host_secrets,
     lifecycle::{
         shutdown::{self, ShutdownSignal},
         startup_entries,
     },
+    local_runtime::LocalRuntime,
     metrics::{self, MetricsError},
     monitoring::{metrics_collector, usage},
     node_backups::NodeBackups,
     nodes::{bind_address, ca_key_replication, host_info, node_removal, uplink_monitor},
-    peers::{peer_service::PeerService, rpc_handlers},
+    notifications,
+    peers::peer_service::PeerService,
     storage,
     vms::retained_memory,
 };
@@ -167,7 +163,7 @@ pub async fn run_with(
         run.serve_https(),
         run.count_events(),
         run.lead(),
-        run.api_stop.run_until_cancelled(Box::pin(crate::nodes::links::configure(&run.daemon))),
+        run.api_stop.run_until_cancelled(Box::pin(crate::nodes::links::configure(&run.daemon.nodes))),
         run.inject_faults(),
         run.serve_metrics(metrics_listener)
     );
@@ -182,7 +178,7 @@ struct RunningDaemon {
     config: DaemonRunConfig,
     dir: StateDir,
     node: NodeConfigFile,
-    daemon: Arc<DaemonContext>,
+    daemon: Arc<Daemon>,
     shutdown: ShutdownSignal,
     /// Cancelled once this node's own guests are off. Services for other nodes continue until then.
     guests_off: CancellationToken,
@@ -193,8 +189,7 @@ struct RunningDaemon {
 impl RunningDaemon {
     /// Serves the API. Without it the daemon cannot be controlled, so it exits.
     async fn serve(&self) -> Result<(), DaemonRunError> {
-        let api = Arc::new(DaemonApiService(self.daemon.clone()));
-        let served = server::serve(api, &self.config.socket, self.api_stop.clone()).await;
+        let served = server::serve(self.daemon.clone(), &self.config.socket, self.api_stop.clone()).await;
         self.shutdown.requested.cancel();
         served.map_err(|error| DaemonRunError::Api(error.to_string()))
     }
@@ -205,8 +200,8 @@ impl RunningDaemon {
         let stop = self.api_stop.clone();
         // A separate task, so that neither untrusted clients nor certificate I/O block the rest.
         let served = TaskTracker::new().spawn(async move {
-            let port = Box::pin(https::run(&daemon, settings.as_ref(), &stop));
-            tokio::join!(port, stop.run_until_cancelled(daemon.uploads.sweep()));
+            let port = Box::pin(https::run(&daemon.access, daemon.clone(), settings.as_ref(), &stop));
+            tokio::join!(port, stop.run_until_cancelled(daemon.transfers.uploads.sweep()));
         });
         // A panic ends the process.
         let _ = served.await;
@@ -219,8 +214,8 @@ impl RunningDaemon {
             () = shutdown.requested.cancelled() => Ok(()),
             result = self.manage() => result,
             // A node must not go on once it was removed, or once its log has lost entries (safety rule 23).
-            removed = node_removal::wait_removed(daemon) => Err(removed),
-            forgot = node_removal::wait_log_loss(daemon, dir, node) => Err(forgot),
+            removed = node_removal::wait_removed(&daemon.cluster) => Err(removed),
+            forgot = node_removal::wait_log_loss(&daemon.cluster, dir, node) => Err(forgot),
         };
 
         // Only a requested shutdown gives the guests time. A second signal (`forced`) cuts that short.
@@ -234,10 +229,10 @@ impl RunningDaemon {
         // This ends the leader's work on this node, which the guests may have needed to migrate or shut down.
         self.guests_off.cancel();
         // Meanwhile the API can still report on them.
-        close(daemon, shutdown.restarting.is_cancelled()).await;
+        close(&daemon.local, shutdown.restarting.is_cancelled()).await;
         // The cluster may still need this node's vote to complete the removal.
         if matches!(result, Err(DaemonRunError::Removed { .. })) {
-            node_removal::leave(daemon).await;
+            node_removal::leave(&daemon.cluster).await;
         }
         self.api_stop.cancel();
         result
@@ -245,36 +240,37 @@ impl RunningDaemon {
 
     /// Counts events for the metrics.
     async fn count_events(&self) {
-        let counted = join(metrics_collector::count_events(self.daemon.clone()), usage::watch(&self.daemon));
+        let counted =
+            join(metrics_collector::count_events(&self.daemon.monitoring), usage::watch(&self.daemon.monitoring));
         // A task of its own, so that it runs on the workers that it watches.
         let stalls = TaskTracker::new()
             .spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::async_runtime_stalls::watch()));
         let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
     }
 
-    /// Does the leader's work whenever this node leads, sends notifications, and schedules backups.
+    /// Does the leader's work whenever this node leads, sends notifications, keeps the hosts' secrets in sync, and
+    /// schedules backups.
     async fn lead(&self) {
-        let leader = DaemonApiService(self.daemon.clone());
-        let work = join3(
-            Box::pin(pollux_leader::lead(&leader)),
-            Box::pin(crate::notifications::run(&leader)),
-            Box::pin(backups::lead(&leader)),
+        let work = join4(
+            Box::pin(pollux_leader::lead(&self.daemon.leader)),
+            Box::pin(notifications::run(&self.daemon.notifications)),
+            Box::pin(host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
+            Box::pin(backups::lead(&self.daemon.cluster)),
         );
         self.guests_off.run_until_cancelled(work).await;
     }
 
     /// Runs this node's injected faults, and those of tests.
     async fn inject_faults(&self) {
-        let injected = Box::pin(chaos::run_injector(&self.daemon));
-        let hooks = cluster_log::follow_test_hooks(&self.daemon.consensus, &self.config.dir);
+        let injected = Box::pin(chaos::run_injector(&self.daemon.chaos));
+        let hooks = cluster_log::follow_test_hooks(&self.daemon.cluster.consensus, &self.config.dir);
         self.api_stop.run_until_cancelled(join(injected, hooks)).await;
     }
 
     /// Serves metrics to anyone, if that is wanted.
     async fn serve_metrics(&self, metrics_listener: Option<TcpListener>) {
         if let Some(listener) = metrics_listener {
-            server::serve_metrics(Arc::new(DaemonApiService(self.daemon.clone())), listener, self.api_stop.clone())
-                .await;
+            server::serve_metrics(self.daemon.clone(), listener, self.api_stop.clone()).await;
         }
     }
 
@@ -288,18 +284,18 @@ impl RunningDaemon {
         let pruning = async {
             // `moved` has the new addresses of other nodes, for as long as the log may hold their old ones.
             if !self.node.moved.is_empty() {
-                bind_address::prune_old_addresses(&self.daemon, self.node.clone()).await;
+                bind_address::prune_old_addresses(&self.daemon.nodes, self.node.clone()).await;
             }
         };
         let recovering = Box::pin(async {
-            storage::vm_creation_journal::clean_up(&self.daemon, leftovers).await;
-            DaemonApiService(self.daemon.clone()).restart_transfers().await;
+            storage::vm_creation_journal::clean_up(&self.daemon.cluster, leftovers).await;
+            self.daemon.transfers.restart_transfers().await;
         });
-        let sweeping = retained_memory::sweep(&self.daemon);
-        let uplinks = Box::pin(uplink_monitor::run(&self.daemon));
-        let ca_key = Box::pin(ca_key_replication::run(&self.daemon));
-        let api = DaemonApiService(self.daemon.clone());
-        let work = join(join5(pruning, recovering, sweeping, uplinks, ca_key), Box::pin(backups::run(&api)));
+        let sweeping = retained_memory::sweep(&self.daemon.vms);
+        let uplinks = Box::pin(uplink_monitor::run(&self.daemon.uplinks));
+        let ca_key = Box::pin(ca_key_replication::run(&self.daemon.ca_key));
+        let work =
+            join(join5(pruning, recovering, sweeping, uplinks, ca_key), Box::pin(backups::run(&self.daemon.backups)));
         self.shutdown.requested.run_until_cancelled(work).await;
         Ok(())
     }
@@ -307,29 +303,30 @@ impl RunningDaemon {
     /// Commits this incarnation of the daemon, then starts to manage the node's volumes and VMs.
     async fn start(&self) -> Result<(), DaemonRunError> {
         let Self { dir, daemon, .. } = self;
-        if !daemon.is_witness() {
+        if !daemon.cluster.is_witness() {
             pollux_qemu::sweep_throttles();
         }
         // The file holds the first log entry of a new cluster. It stays until this daemon's start has committed, so a
         // crash before that repeats the bootstrap.
         if dir.bootstrap_file().exists() {
-            startup_entries::bootstrap_cluster(&daemon.consensus, &dir::read_json(&dir.bootstrap_file())?).await?;
+            startup_entries::bootstrap_cluster(&daemon.cluster.consensus, &dir::read_json(&dir.bootstrap_file())?)
+                .await?;
         }
-        let facts = if daemon.is_witness() {
+        let facts = if daemon.cluster.is_witness() {
             host_info::for_witness()
         } else {
-            host_info::gather(&*daemon.host, daemon.authority.get().is_some()).await
+            host_info::gather(&*daemon.local.hypervisor, daemon.ca_key.key.get().is_some()).await
         };
 
-        let consensus = &daemon.consensus;
-        let node = daemon.identity.node();
+        let consensus = &daemon.cluster.consensus;
+        let node = daemon.cluster.identity.node();
         let proposal = |command| Proposal {
             user: None,
             scope: None,
             trigger: None,
-            id: daemon.minter.next_id(),
+            id: daemon.cluster.ids.next_id(),
             by: node,
-            at: daemon.wall.now(),
+            at: daemon.cluster.wall.now(),
             command,
         };
         let incarnation =
@@ -357,27 +354,27 @@ impl RunningDaemon {
         let volumes = NodeStorage::start(pollux_pools::StorageDeps {
             me,
             // After a disaster recovery, the pools are still named after the original cluster.
-            cluster: self.node.origin.clone().unwrap_or_else(|| daemon.identity.cluster().to_string()),
-            consensus: daemon.consensus.clone(),
-            endpoint: daemon.endpoint.for_purpose(pollux_link::LinkPurpose::Storage),
+            cluster: self.node.origin.clone().unwrap_or_else(|| daemon.cluster.identity.cluster().to_string()),
+            consensus: daemon.cluster.consensus.clone(),
+            endpoint: daemon.peers.endpoint.for_purpose(pollux_link::LinkPurpose::Storage),
             boot_id,
             mounts: self.dir.pools(),
             failure_counts: self.dir.pool_failures(),
             bulk,
-            backups: Arc::new(DaemonRestoreSource(Arc::downgrade(daemon))),
+            backups: Arc::new(DaemonRestoreSource(Arc::downgrade(&daemon.backups))),
             scrub: self.config.scrub,
             direct_io: self.config.direct_io,
-            wall: daemon.wall.clone(),
+            wall: daemon.cluster.wall.clone(),
         });
-        daemon.host.set_volume_provider(Arc::new(volumes.clone()));
+        daemon.local.hypervisor.set_volume_provider(Arc::new(volumes.clone()));
         // Set once, here.
-        let _ = daemon.volumes.set(volumes);
+        let _ = daemon.local.volumes.set(volumes);
     }
 
     /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
     async fn keep_guests(&self, boot: String) -> Result<(), DaemonRunError> {
-        let applied = self.daemon.consensus.watch().borrow().clone();
-        let node = self.daemon.identity.node();
+        let applied = self.daemon.cluster.consensus.watch().borrow().clone();
+        let node = self.daemon.cluster.identity.node();
         let state = applied.state.clone();
         let kept_guests = KeptGuestStoreConfig {
             dir: self.dir.guests(),
@@ -391,7 +388,7 @@ impl RunningDaemon {
             }),
             volume_generation: Box::new(move |volume| Some(state.volumes.get(&volume)?.generation)),
         };
-        let kept = self.daemon.host.enable_kept_guests(kept_guests).await;
+        let kept = self.daemon.local.hypervisor.enable_kept_guests(kept_guests).await;
         kept.map_err(|source| DaemonRunError::Io { what: "the guests kept by the previous daemon", source })
     }
 
@@ -404,16 +401,16 @@ impl RunningDaemon {
         tracing::info!(%me, "managing VMs");
         let vms = VmActorRegistry::start(VmActorSharedContext {
             me,
-            host: daemon.host.clone(),
-            log: Arc::new(ConsensusWithMetrics(daemon.consensus.clone())),
-            endpoint: daemon.endpoint.clone(),
+            host: daemon.local.hypervisor.clone(),
+            log: Arc::new(ConsensusWithMetrics(daemon.cluster.consensus.clone())),
+            endpoint: daemon.peers.endpoint.clone(),
             bulk,
             boots: pollux_agent::BootLimit::for_cpus(std::thread::available_parallelism().map_or(1, usize::from)),
             markers,
             limits: VmTimeouts::default(),
             tasks: TaskTracker::new(),
             clock: DaemonUptimeClock::start(),
-            wall: daemon.wall.clone(),
+            wall: daemon.cluster.wall.clone(),
             changes: daemon.changes.clone(),
             ids: IdGenerator::random(),
             leases: GuestLeases::default(),
@@ -421,15 +418,15 @@ impl RunningDaemon {
             keeping: CancellationToken::new(),
         });
         // Set once, here.
-        let _ = daemon.vms.set(vms);
+        let _ = daemon.local.vms.set(vms);
         Ok(())
     }
 
     /// Shuts down consensus, then the peer connections.
     async fn disconnect(&self) {
         let closing = async {
-            self.daemon.consensus.shutdown().await;
-            self.daemon.endpoint.close().await;
+            self.daemon.cluster.consensus.shutdown().await;
+            self.daemon.peers.endpoint.close().await;
         };
         if tokio::time::timeout(Duration::from_millis(SHUTDOWN_MS_MAX), closing).await.is_err() {
             tracing::error!("the daemon did not shut down cleanly in time");
@@ -438,8 +435,8 @@ impl RunningDaemon {
 }
 
 /// Stops the node's VMs, then closes their volumes.
-async fn close(daemon: &DaemonContext, restarting: bool) {
-    if let Some(vms) = daemon.vms()
+async fn close(local: &LocalRuntime, restarting: bool) {
+    if let Some(vms) = local.vms()
         && tokio::time::timeout(Duration::from_millis(VM_SHUTDOWN_MS_MAX), vms.shutdown()).await.is_err()
     {
         tracing::error!("the VMs did not stop in time; they die with this process");
@@ -447,10 +444,10 @@ async fn close(daemon: &DaemonContext, restarting: bool) {
 
     // After a restart, the next daemon can still use the retained memory (safety rule 26).
     if !restarting {
-        daemon.host.free_retained_memory().await;
+        local.hypervisor.free_retained_memory().await;
     }
-    daemon.host.close();
-    if let Some(volumes) = daemon.volumes()
+    local.hypervisor.close();
+    if let Some(volumes) = local.volumes()
         && tokio::time::timeout(Duration::from_millis(SHUTDOWN_MS_MAX), volumes.shutdown()).await.is_err()
     {
         tracing::error!("the replicas of this node were not closed in time");
@@ -463,7 +460,7 @@ async fn open_daemon(
     dir: &StateDir,
     stop: &CancellationToken,
     machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn HostHypervisorBackend>>,
-) -> Result<Option<(Arc<DaemonContext>, NodeConfigFile)>, DaemonRunError> {
+) -> Result<Option<(Arc<Daemon>, NodeConfigFile)>, DaemonRunError> {
     // A disaster recovery may have staged a new identity and log. They take effect before either is read.
     cluster_identity_switch::finish(dir)?;
     failpoints::look_in(&config.dir);
@@ -474,9 +471,9 @@ async fn open_daemon(
         return Err(DaemonRunError::LogEntriesLost { name: identity.name().to_owned(), what });
     }
 
-    let authority = load_ca_key(dir, &identity)?;
+    let ca_key = load_ca_key(dir, &identity)?;
     let cgroup = cgroup_name(config, &node, &identity);
-    let host: Arc<dyn HostHypervisorBackend> = if identity.role() == PeerMembershipRole::Witness {
+    let hypervisor: Arc<dyn HostHypervisorBackend> = if identity.role() == PeerMembershipRole::Witness {
         Arc::new(WitnessPlatform)
     } else {
         machines(&cgroup).map_err(|error| DaemonRunError::Host(error.to_string()))?
@@ -486,7 +483,7 @@ async fn open_daemon(
         return Ok(None);
     }
 
-    let metrics = metrics::install().map_err(MetricsError::from)?;
+    let prometheus = metrics::install().map_err(MetricsError::from)?;
     // It tells peers to try again until `open` below gives it the daemon.
     let service = Arc::new(PeerService::default());
     let mut binding = QuicEndpointOptions::new(node.listen, identity.clone());
@@ -503,61 +500,25 @@ async fn open_daemon(
         return Ok(None);
     }
 
-    let parts = DaemonParts { identity, authority, consensus, endpoint, host, metrics, cgroup };
-    let daemon = new_context(config, dir, parts);
-
-    service.open(daemon.clone());
-    tracing::info!(node = daemon.identity.name(), listen = %node.listen, "the daemon is listening");
-    Ok(Some((daemon, node)))
-}
-
-/// The parts of a [`DaemonContext`] that have to be loaded or started first.
-struct DaemonParts {
-    identity: NodeTlsIdentity,
-    authority: Option<ClusterCa>,
-    consensus: Consensus,
-    endpoint: QuicEndpoint,
-    host: Arc<dyn HostHypervisorBackend>,
-    metrics: PrometheusHandle,
-    cgroup: String,
-}
-
-fn new_context(config: &DaemonRunConfig, dir: &StateDir, parts: DaemonParts) -> Arc<DaemonContext> {
-    let DaemonParts { identity, authority, consensus, endpoint, host, metrics, cgroup } = parts;
-    Arc::new_cyclic(|weak_self| DaemonContext {
-        weak_self: weak_self.clone(),
-        dir: StateDir::open(&config.dir),
+    let image_tool =
+        QemuImg { program: QEMU_IMG.into(), identity: config.users.for_image_tool(), limits: QemuImgLimits::default() };
+    let parts = DaemonParts {
+        dir: dir.clone(),
         identity,
-        authority: authority.map(OnceLock::from).unwrap_or_default(),
+        ca_key,
         consensus,
         endpoint,
-        host,
-        changes: watch::Sender::new(0),
-        metrics,
-        usage_history: parking_lot::Mutex::default(),
-        uplinks: parking_lot::Mutex::default(),
-        nics_without_vlans: parking_lot::Mutex::default(),
-        image_tool: QemuImg {
-            program: QEMU_IMG.into(),
-            identity: config.users.for_image_tool(),
-            limits: QemuImgLimits::default(),
-        },
-        backups: NodeBackups::new(config.backup_worker.clone(), cgroup),
-        transfers: ImportExportJobs::default(),
-        uploads: UploadedImageStore::new(dir.uploads()),
-        content_streams: Default::default(),
-        // The HTTPS API starts out closed. It listens only while the cluster has users.
-        port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),
-        verifications: ReplicaVerifyJobs::default(),
-        faults: ActiveFaultSlot::default(),
-        reset_by: config.reset_by.clone(),
-        rpc_handler: rpc_handlers::handle_rpc,
-        minter: IdGenerator::random(),
-        wall: WallClock::default(),
-        // These two are set once this daemon's incarnation has committed.
-        vms: SetOnce::new(),
-        volumes: OnceLock::new(),
-    })
+        hypervisor,
+        prometheus,
+        image_tool,
+        node_backups: NodeBackups::new(config.backup_worker.clone(), cgroup),
+        sysrq_trigger: config.reset_by.clone(),
+    };
+    let daemon = Arc::new_cyclic(|daemon: &Weak<Daemon>| Daemon::new(parts, daemon.clone()));
+
+    service.open(daemon.clone());
+    tracing::info!(node = daemon.cluster.identity.name(), listen = %node.listen, "the daemon is listening");
+    Ok(Some((daemon, node)))
 }
 
 /// The cluster's CA key, if this node has it and may use it.

@@ -1,6 +1,6 @@
 //! Daemon shutdown on a signal. Guests are kept for the next daemon, or get time to shut down.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pollux_agent::{KEEP_GUEST_TIMEOUT_MS, VmActorRegistry};
 use pollux_leader::draining::evacuate;
@@ -11,8 +11,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api_helpers::DaemonApiService,
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
+    daemon::Daemon,
     error::DaemonRunError,
     lifecycle::{host_exit::HostExit, systemd_restart_query},
     name_list_format::format_names,
@@ -83,8 +83,8 @@ pub(crate) fn keep_timeout(keep: Duration) -> Duration {
 
 /// Hands the guests over to the next daemon. Those that cannot be kept, or all if no daemon follows, get time to shut
 /// down.
-pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, timeouts: DaemonShutdownTimeouts) {
-    let Some(vms) = daemon.vms() else { return };
+pub(crate) async fn keep_or_stop_guests(daemon: &Daemon, timeouts: DaemonShutdownTimeouts) {
+    let Some(vms) = daemon.local.vms() else { return };
     // This node may be taking over lockstep guests, and have their last copy.
     // They run here afterwards, and are treated like the others.
     vms.finish_takeovers().await;
@@ -97,14 +97,14 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, timeouts: D
         return shut_down_host(daemon, vms, timeouts.stop).await;
     }
     // A witness has no guests to hand over.
-    if daemon.is_witness() {
+    if daemon.cluster.is_witness() {
         return;
     }
-    if !daemon.host.can_keep_guests() {
+    if !daemon.local.hypervisor.can_keep_guests() {
         tracing::warn!("guests cannot wait for the next daemon without control groups");
         if !timeouts.stop.is_zero() {
             shut_down_guests(daemon, vms, timeouts.stop).await;
-            report_guests_left(daemon, vms);
+            report_guests_left(&daemon.cluster, vms);
         }
         return;
     }
@@ -130,14 +130,14 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Arc<DaemonContext>, timeouts: D
 }
 
 /// Shuts down this host's guests, and those on other hosts that cannot run without it. Takes at most `patience`.
-async fn shut_down_host(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, patience: Duration) {
+async fn shut_down_host(daemon: &Daemon, vms: &VmActorRegistry, patience: Duration) {
     // Zero means that guests are not asked to shut down. They die with the daemon.
     if patience.is_zero() {
         return;
     }
 
     let deadline = Instant::now() + patience;
-    let exit = HostExit::new(daemon);
+    let exit = HostExit::new(daemon.cluster.clone());
     let all_off = async {
         shut_down_guests(daemon, vms, patience).await;
         exit.wait_until_free().await;
@@ -153,7 +153,7 @@ async fn shut_down_host(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, pati
         _ = tokio::time::timeout_at(deadline, all_off) => {}
     }
 
-    report_guests_left(daemon, vms);
+    report_guests_left(&daemon.cluster, vms);
     let dependent = exit.dependent_vms();
     if !dependent.is_empty() {
         let vms = format_names("VM", dependent.iter().map(String::as_str));
@@ -163,9 +163,9 @@ async fn shut_down_host(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, pati
 
 /// Migrates protected VMs away, presses the other guests' power buttons, and waits until they are off. Takes at most
 /// `patience`, half of it for the migrations.
-async fn shut_down_guests(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, patience: Duration) {
+async fn shut_down_guests(daemon: &Daemon, vms: &VmActorRegistry, patience: Duration) {
     let deadline = Instant::now() + patience;
-    if tokio::time::timeout(patience / 2, evacuate(&DaemonApiService(daemon.clone()))).await.is_err() {
+    if tokio::time::timeout(patience / 2, evacuate(&daemon.leader)).await.is_err() {
         tracing::warn!("some protected VMs could not be migrated away in time");
     }
     tracing::info!(?patience, "asking the guests to shut down");
@@ -174,10 +174,10 @@ async fn shut_down_guests(daemon: &Arc<DaemonContext>, vms: &VmActorRegistry, pa
 }
 
 /// Logs each guest that is about to lose its power.
-fn report_guests_left(daemon: &DaemonContext, vms: &VmActorRegistry) {
+fn report_guests_left(cluster: &ClusterHandle, vms: &VmActorRegistry) {
     let left = vms.guests_left();
-    let state = daemon.applied();
-    if state.vms_owned_by(daemon.identity.node()).any(|vm| vm.has_synced_secondary()) {
+    let state = cluster.applied();
+    if state.vms_owned_by(cluster.identity.node()).any(|vm| vm.has_synced_secondary()) {
         tracing::info!("lockstep guests are still running here; their secondaries take over if there is a quorum");
     } else if left.is_empty() {
         tracing::info!("the guests are off");

@@ -11,10 +11,10 @@ use pollux_state::{ClusterState, node::Node};
 
 use super::problems;
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, READ_MS_MAX, down_nodes},
-    daemon_context::DaemonContext,
+    cluster_handle::{ClusterHandle, DownNodes, READ_MS_MAX, down_nodes},
     healing::status as healing,
     nodes::{clock_skew, links},
+    services::MonitoringService,
     storage::{self, LatestComparisons},
     views::{ApiViewBuilder, unprotected},
 };
@@ -32,41 +32,41 @@ struct ClusterReports {
     reported: Vec<Problem>,
 }
 
-impl DaemonApiService {
+impl MonitoringService {
     /// Gathers the nodes' reports, and builds `pollux cluster status` from them. It works without a quorum, too.
     pub(crate) async fn cluster_status(&self) -> Result<ClusterView, ApiError> {
         // This read succeeds only if a majority confirms the leader. Only such a leader can judge the nodes' health.
-        let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
-        let health = if quorum { self.health().await } else { None };
-        let view = self.consensus().watch().borrow().clone();
-        let consensus = self.consensus().status();
+        let quorum = self.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
+        let health = if quorum { self.cluster.health().await } else { None };
+        let view = self.cluster.consensus.watch().borrow().clone();
+        let consensus = self.cluster.consensus.status();
         let state = view.state;
         let down = down_nodes(health.as_ref());
 
-        let mut seen = self.observations(&health);
+        let mut seen = self.healing.observations(&health);
         let (pools, compared, reported) = tokio::join!(
-            self.pool_reports(&state, &seen),
-            self.comparisons(&state, &down),
+            self.healing.pool_reports(&state, &seen),
+            self.volumes.latest_comparisons(&state, &down),
             self.reported_problems(&state, &down)
         );
         // These observations feed the healing plans, which are not computed while the nodes' health is unknown.
         if !seen.nodes.is_empty() {
-            self.add_storage(&state, &pools, &mut seen).await;
+            self.healing.add_storage_observations(&state, &pools, &mut seen).await;
         }
 
         let reports =
             ClusterReports { state, applied: view.applied, consensus, quorum, health, seen, pools, compared, reported };
-        let daemon = self.0.clone();
+        let cluster = self.cluster.clone();
         let state = reports.state.clone();
         // The work grows with the cluster, so it runs off the async runtime. A user with limits gets only their part.
-        pollux_http::blocking(move || crate::visibility::restrict_status(&state, reports.evaluate(&daemon))).await
+        pollux_http::blocking(move || crate::visibility::restrict_status(&state, reports.evaluate(&cluster))).await
     }
 
     /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and
     /// clock skew.
     async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
         let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
-        let requests = nodes.iter().map(|node| clock_skew::query_node(&self.0, node.id));
+        let requests = nodes.iter().map(|node| clock_skew::query_node(&self.peers, node.id));
         let (reports, clocks): (Vec<_>, Vec<_>) = futures::future::join_all(requests).await.into_iter().unzip();
         // `ahead` is the offset of that node's clock from this one's, if it could be measured.
         let clocks = nodes.iter().zip(clocks).filter_map(|(node, ahead)| Some((node.name.clone(), ahead?))).collect();
@@ -84,7 +84,7 @@ impl DaemonApiService {
 
 impl ClusterReports {
     /// Turns the gathered reports into the status. The cluster is healthy if no check finds a problem.
-    fn evaluate(self, daemon: &DaemonContext) -> ClusterView {
+    fn evaluate(self, cluster: &ClusterHandle) -> ClusterView {
         let Self { state, applied, consensus, quorum, health, seen, pools, compared, reported } = self;
         let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: health.as_ref() };
         let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
@@ -94,7 +94,7 @@ impl ClusterReports {
         let space = storage::space_by_pool(&pools);
         let planned = healing::healing_status(&state, &seen);
         // `gaps` are reasons why a failed host's VMs would not restart elsewhere.
-        let (gaps, cannot_restart) = problems::ha_problems(&state, &down, daemon.wall.now());
+        let (gaps, cannot_restart) = problems::ha_problems(&state, &down, cluster.wall.now());
         let found = [
             problems::collect(&state, &consensus, &nodes, quorum),
             storage::volume_problems(&state, &down, &pools),
@@ -102,7 +102,7 @@ impl ClusterReports {
             storage::failed_pool_problems(&state, &pools),
             storage::capacity_problems(&state, &space),
             storage::scrub_problems(&state, &compared),
-            crate::backups::problems(&state, daemon.wall.now()),
+            crate::backups::problems(&state, cluster.wall.now()),
             reported,
             gaps,
         ];
@@ -111,11 +111,11 @@ impl ClusterReports {
         let owners = state.vms.values().filter_map(|vm| vm.phase.owner());
         // Without a quorum, this node can only vouch for itself.
         let running =
-            owners.filter(|owner| !down.contains(&owner.node) && (quorum || owner.node == daemon.identity.node()));
+            owners.filter(|owner| !down.contains(&owner.node) && (quorum || owner.node == cluster.identity.node()));
         ClusterView {
-            id: daemon.identity.cluster().to_string(),
+            id: cluster.identity.cluster().to_string(),
             healthy: found.is_empty(),
-            answered_by: daemon.identity.name().to_owned(),
+            answered_by: cluster.identity.name().to_owned(),
             // Without a quorum, a node keeps reporting the last leader it knew.
             leader: if quorum { consensus.leader.map(|leader| builder.node_name(leader)) } else { None },
             term: consensus.term,

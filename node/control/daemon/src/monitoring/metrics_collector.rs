@@ -1,6 +1,6 @@
 //! Collects the daemon's Prometheus metrics: some are sampled per scrape, others counted as events happen.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pollux_api::VmRunStateView;
 use pollux_link::TrafficClass;
@@ -13,23 +13,24 @@ use pollux_state::{
 
 use crate::{
     backups::JobStatus,
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
     metrics::{self, CompletedFailoverSample, CountedMigrations, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
     peers::rpc_handlers,
-    storage, views,
-    views::last_backup_time,
+    services::MonitoringService,
+    storage,
+    views::{self, last_backup_time},
 };
 
 /// Interval at which recorded values are aggregated even without a request, in milliseconds.
 const UPKEEP_MS: u64 = 10_000;
 
 /// Counts this node's migrations and leader changes for the daemon's lifetime.
-pub(crate) async fn count_events(daemon: Arc<DaemonContext>) {
+pub(crate) async fn count_events(service: &MonitoringService) {
     let mut known = CountedMigrations::default();
-    let mut applied = daemon.consensus.watch();
-    let mut leader = daemon.consensus.leader();
+    let mut applied = service.cluster.consensus.watch();
+    let mut leader = service.cluster.consensus.leader();
     let mut last_leader = None;
-    let me = daemon.identity.node();
+    let me = service.cluster.identity.node();
     let mut upkeep = tokio::time::interval(Duration::from_millis(UPKEEP_MS));
     loop {
         let view = applied.borrow_and_update().clone();
@@ -47,28 +48,28 @@ pub(crate) async fn count_events(daemon: Arc<DaemonContext>) {
             Ok(()) = applied.changed() => {}
             Ok(()) = leader.changed() => {}
             // Recorded values pile up until a request or this aggregates them.
-            _ = upkeep.tick() => daemon.metrics.run_upkeep(),
+            _ = upkeep.tick() => service.prometheus.run_upkeep(),
         }
     }
 }
 
 /// All current metrics, as text.
-pub(crate) async fn render(daemon: &DaemonContext) -> String {
-    let sample = collect(daemon).await;
+pub(crate) async fn render(service: &MonitoringService) -> String {
+    let sample = collect(service).await;
     sample.publish();
-    metrics::sort_output(&format!("{}\n\n{}", daemon.metrics.render(), sample.objects()))
+    metrics::sort_output(&format!("{}\n\n{}", service.prometheus.render(), sample.objects()))
 }
 
 /// Samples the metrics for one scrape, from this node's own state and counters.
-async fn collect(daemon: &DaemonContext) -> MetricsSample {
-    let state = daemon.applied();
-    let status = daemon.consensus.status();
-    let me = daemon.identity.node();
+async fn collect(service: &MonitoringService) -> MetricsSample {
+    let state = service.cluster.applied();
+    let status = service.cluster.consensus.status();
+    let me = service.cluster.identity.node();
     let mut sample = MetricsSample {
         version: env!("CARGO_PKG_VERSION").into(),
-        frames: daemon.host.frame_counters().await,
-        machines: daemon.host.machine_count() as u64,
-        link: daemon.endpoint.counters(),
+        frames: service.local.hypervisor.frame_counters().await,
+        machines: service.local.hypervisor.machine_count() as u64,
+        link: service.peers.endpoint.counters(),
         active_migrations: metrics::migrations_from(&state, me).filter(|(_, ended)| ended.is_none()).count() as u64,
         raft: raft_sample(&status),
         ..MetricsSample::default()
@@ -85,16 +86,16 @@ async fn collect(daemon: &DaemonContext) -> MetricsSample {
         count_vm(&state, vm, &mut sample);
         // Every node counts all VMs of the cluster, but only the owner has a guest to measure.
         if vm.phase.owner().is_some_and(|owner| owner.node == me) {
-            sample_local_guest(daemon, vm, &mut sample).await;
+            sample_local_guest(service, vm, &mut sample).await;
         }
     }
-    sample_backups(daemon, &state, &mut sample);
-    storage::collect_metrics(daemon, &state, &mut sample).await;
+    sample_backups(&service.cluster, &state, &mut sample);
+    storage::collect_metrics(&service.local, &state, &mut sample).await;
 
     for (class, label) in [(TrafficClass::Consensus, "consensus"), (TrafficClass::Bulk, "bulk")] {
         let others = state.nodes.keys().filter(|node| **node != me);
         // There are path statistics only while a connection of that class is open.
-        let connected = others.filter(|node| daemon.endpoint.path_stats(**node, class).is_some()).count() as u64;
+        let connected = others.filter(|node| service.peers.endpoint.path_stats(**node, class).is_some()).count() as u64;
         sample.peers.insert(label, connected);
     }
     sample
@@ -144,14 +145,14 @@ fn count_vm(state: &ClusterState, vm: &Vm, sample: &mut MetricsSample) {
 }
 
 /// Adds the runtime state, the usage and the migration progress of a VM that this node owns.
-async fn sample_local_guest(daemon: &DaemonContext, vm: &Vm, sample: &mut MetricsSample) {
-    let status = daemon.vms().and_then(|vms| vms.status(vm.id));
+async fn sample_local_guest(service: &MonitoringService, vm: &Vm, sample: &mut MetricsSample) {
+    let status = service.local.vms().and_then(|vms| vms.status(vm.id));
     // True while the guest is paused by a disk error.
-    let waits = rpc_handlers::disk_errors(daemon, vm.id).is_some();
+    let waits = rpc_handlers::disk_errors(&service.guests, vm.id).is_some();
     if let Some(label) = runtime_label(views::runtime(status.as_ref(), waits)) {
         *sample.runtimes.entry(label).or_default() += 1;
     }
-    if let Some(vms) = daemon.vms()
+    if let Some(vms) = service.local.vms()
         && let Some(used) = vms.usage(vm.id).await
     {
         sample.guests.push((vm.spec.name.clone(), used));
@@ -162,13 +163,13 @@ async fn sample_local_guest(daemon: &DaemonContext, vm: &Vm, sample: &mut Metric
 }
 
 /// Adds the task counts of each backup job, and the time of each local VM's newest backup.
-fn sample_backups(daemon: &DaemonContext, state: &ClusterState, sample: &mut MetricsSample) {
-    for status in JobStatus::of_all(state, daemon.wall.now()) {
+fn sample_backups(cluster: &ClusterHandle, state: &ClusterState, sample: &mut MetricsSample) {
+    for status in JobStatus::of_all(state, cluster.wall.now()) {
         let counts = [status.failed.len() as u64, status.overdue.len() as u64, status.pending];
         sample.backups.jobs.push((status.job.name.clone(), counts));
     }
     // Only the node where a VM runs or will start reports it, so the cluster has one series for each VM.
-    for vm in state.vms.values().filter(|vm| vm.location() == daemon.identity.node()) {
+    for vm in state.vms.values().filter(|vm| vm.location() == cluster.identity.node()) {
         if let Some(time) = last_backup_time(state, vm.id) {
             sample.backups.vms.push((vm.spec.name.clone(), time));
         }

@@ -17,7 +17,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DownNodes, down_from_views},
+    cluster_handle::{DownNodes, down_from_views},
     name_list_format::format_names,
     nodes::dead_host_problems::{END_FAULT_ADVICE, down_state, node_down_problem, runs_on, starts_on},
     peers::rpc::GuestProblems,

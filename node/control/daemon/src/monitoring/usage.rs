@@ -10,15 +10,14 @@ use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    api_helpers::DaemonApiService,
-    daemon_context::DaemonContext,
     monitoring::usage_history::{ResourceCountersSample, SAMPLE_INTERVAL},
     name_lookup::{find_host, find_vm},
-    peers::{rpc::ask, rpc_client},
+    peers::rpc::ask,
+    services::MonitoringService,
 };
 
 /// Samples this host and its guests. Never returns.
-pub(crate) async fn watch(daemon: &DaemonContext) {
+pub(crate) async fn watch(service: &MonitoringService) {
     // Rates are computed from the time since this instant, because the wall clock may jump.
     let first = Instant::now();
     let mut every = interval(SAMPLE_INTERVAL);
@@ -26,20 +25,25 @@ pub(crate) async fn watch(daemon: &DaemonContext) {
     every.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         every.tick().await;
-        let vms = guests(daemon, &daemon.applied()).await;
+        let vms = guests(service, &service.cluster.applied()).await;
         let ticks = ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or_default();
         let memory_bytes = HostMemory::read().map_or(0, HostMemory::used_bytes);
-        let reading =
-            ResourceCountersSample { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
-        daemon.usage_history.lock().add(reading);
+        let reading = ResourceCountersSample {
+            at: service.cluster.wall.now(),
+            elapsed: first.elapsed(),
+            ticks,
+            memory_bytes,
+            vms,
+        };
+        service.usage_history.lock().add(reading);
     }
 }
 
 /// The guests that this node runs, each with its vCPU count. Standbys are excluded.
-async fn guests(daemon: &DaemonContext, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
+async fn guests(service: &MonitoringService, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
     let mut guests = BTreeMap::new();
-    let Some(vms) = daemon.vms() else { return guests };
-    for vm in state.vms_owned_by(daemon.identity.node()).collect::<Vec<_>>() {
+    let Some(vms) = service.local.vms() else { return guests };
+    for vm in state.vms_owned_by(service.cluster.identity.node()).collect::<Vec<_>>() {
         if let Some(used) = vms.usage(vm.id).await {
             guests.insert(vm.id, (used, vm.spec.vcpus));
         }
@@ -57,20 +61,20 @@ fn ticks(stat: &str) -> Option<(u64, u64)> {
     Some((all - idle - iowait, all))
 }
 
-impl DaemonApiService {
+impl MonitoringService {
     /// The hosts that can be expected to answer.
     async fn responsive_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
-        let down = self.down().await;
+        let down = self.cluster.down_nodes().await;
         state.hosts().filter(|node| !down.contains(&node.id)).collect()
     }
 }
 
-impl ResourceUsage for DaemonApiService {
+impl ResourceUsage for MonitoringService {
     /// The latest usage of each host that responds, and of the VMs on it that the caller may see.
     async fn usage(&self) -> Result<UsageView, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let hosts = self.responsive_hosts(&state).await;
-        let responses = join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Usage))).await;
+        let responses = join_all(hosts.iter().map(|node| self.peers.query(node.id, ask::Usage))).await;
 
         let mut view = UsageView::default();
         for (node, response) in hosts.iter().zip(responses) {
@@ -89,8 +93,8 @@ impl ResourceUsage for DaemonApiService {
     }
 
     async fn node_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
-        let node = find_host(&self.applied(), name)?.id;
-        let response = rpc_client::query(&self.0, node, ask::UsageHistory(None)).await;
+        let node = find_host(&self.cluster.applied(), name)?.id;
+        let response = self.peers.query(node, ask::UsageHistory(None)).await;
         response.ok_or_else(|| {
             let message = format!("{name} does not report its usage: it is down, or runs an older version");
             ApiError::new(ErrorCode::NodeUnreachable, message).node(name).hint(format!("see `pollux node show {name}`"))
@@ -98,12 +102,11 @@ impl ResourceUsage for DaemonApiService {
     }
 
     async fn vm_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let vm = find_vm(&state, name)?.id;
         let hosts = self.responsive_hosts(&state).await;
         // It may have run on any of them within the hour.
-        let response =
-            join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::UsageHistory(Some(vm))))).await;
+        let response = join_all(hosts.iter().map(|node| self.peers.query(node.id, ask::UsageHistory(Some(vm))))).await;
         let mut all: Vec<ResourceUsageSample> = response.into_iter().flatten().flatten().collect();
         all.sort_by_key(|usage| usage.at);
         Ok(all)

@@ -15,7 +15,7 @@ use pollux_state_dir::dir::{self, NodeConfigFile};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
-use crate::{api_helpers::reject_requests_while, daemon_context::DaemonContext};
+use crate::{cluster_handle::ClusterHandle, lifecycle::unavailable_api::reject_requests_while, services::NodeService};
 
 /// Interval between checks for an address that this host does not have yet, in milliseconds.
 const POLL_MS: u64 = 500;
@@ -92,10 +92,10 @@ fn missing_address_error(address: SocketAddr) -> ApiError {
 ///
 /// An old address in the log proves nothing, since another node may have it now. But a daemon sends heartbeats only
 /// after it has committed its address.
-async fn has_current_addresses(daemon: &DaemonContext, moved: &BTreeMap<SocketAddr, SocketAddr>) -> bool {
+async fn has_current_addresses(cluster: &ClusterHandle, moved: &BTreeMap<SocketAddr, SocketAddr>) -> bool {
     // Liveness is read first, so the state read afterwards has the address of every node that was seen alive.
-    let Ok(health) = daemon.consensus.liveness(LEADER_TIMEOUT).await else { return false };
-    if daemon.consensus.linearizable(LEADER_TIMEOUT).await.is_err() {
+    let Ok(health) = cluster.consensus.liveness(LEADER_TIMEOUT).await else { return false };
+    if cluster.consensus.linearizable(LEADER_TIMEOUT).await.is_err() {
         return false;
     }
 
@@ -106,17 +106,17 @@ async fn has_current_addresses(daemon: &DaemonContext, moved: &BTreeMap<SocketAd
             .any(|seen| seen.node == node && seen.verdict == LivenessVerdict::Alive && seen.incarnation.is_some())
     };
     // The keys of `moved` are the old addresses.
-    daemon.applied().nodes.values().all(|node| !moved.contains_key(&node.address) || is_alive(node.id))
+    cluster.applied().nodes.values().all(|node| !moved.contains_key(&node.address) || is_alive(node.id))
 }
 
 /// Deletes the recorded addresses of other nodes as soon as the log has all of them.
-pub(crate) async fn prune_old_addresses(daemon: &DaemonContext, mut node: NodeConfigFile) {
-    while !has_current_addresses(daemon, &node.moved).await {
+pub(crate) async fn prune_old_addresses(service: &NodeService, mut node: NodeConfigFile) {
+    while !has_current_addresses(&service.cluster, &node.moved).await {
         tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
     }
     node.moved.clear();
-    match pollux_qemu::in_place(|| dir::write_json(&daemon.dir.node_file(), &node)) {
-        Ok(()) => daemon.endpoint.forget_moved(),
+    match pollux_qemu::in_place(|| dir::write_json(&service.dir.node_file(), &node)) {
+        Ok(()) => service.peers.endpoint.forget_moved(),
         Err(error) => tracing::warn!(%error, "the old addresses of moved nodes could not be removed from node.json"),
     }
 }

@@ -13,13 +13,9 @@ use pollux_state::{
 use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
-    api_helpers::{DaemonApiService, propose},
-    daemon_context::DaemonContext,
     name_lookup::find_node,
-    peers::{
-        rpc::{CaKey, ask},
-        rpc_client,
-    },
+    peers::rpc::{CaKey, ask},
+    services::{CaKeyService, NodeService},
 };
 
 /// Interval between checks whether the key needs another copy.
@@ -52,30 +48,31 @@ pub(crate) enum ClusterCaKeyError {
     Trust(#[from] HttpsCertificateError),
 }
 
-impl DaemonApiService {
+impl NodeService {
     /// Gives the key to the node `name`, from this node or from another that has it.
     pub(crate) async fn copy_ca_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let node = find_node(&state, name)?;
         if node.witness {
             let message = format!("{name} is a witness, and only members may have the cluster's CA key");
             let hint = "nothing was done; give the key to a node that runs VMs";
             return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(name).hint(hint));
         }
-        if self.0.is_witness() {
-            let message = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
+        if self.cluster.is_witness() {
+            let message =
+                format!("{} is a witness, and a witness may not ask for the CA key", self.cluster.identity.name());
             let hint = "nothing was done; run this on a node that runs VMs";
-            return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(self.0.identity.name()).hint(hint));
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(self.cluster.identity.name()).hint(hint));
         }
 
         // `authority` means that the node has the key already.
         if !node.authority {
             let holder = choose_sender(&state)?;
-            rpc_client::ca_key_command(&self.0, holder, ask::SendCaKey(node.id), "copy the CA key").await?;
+            self.peers.ca_key_command(holder, ask::SendCaKey(node.id), "copy the CA key").await?;
             // Catches up with the entry that records the copy.
-            self.state().await;
+            self.cluster.current_state().await;
         }
-        pollux_http::Cluster::node(self, name).await
+        self.node(name).await
     }
 }
 
@@ -97,54 +94,54 @@ fn choose_sender(state: &ClusterState) -> Result<NodeId, ApiError> {
 }
 
 /// Sends this node's key to another node.
-pub(crate) async fn send_key(daemon: &DaemonContext, to: NodeId) -> Result<(), ClusterCaKeyError> {
-    if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
+pub(crate) async fn send_key(service: &CaKeyService, to: NodeId) -> Result<(), ClusterCaKeyError> {
+    if service.cluster.applied().nodes.get(&to).is_none_or(|node| node.witness) {
         return Err(ClusterCaKeyError::NotMember(to));
     }
-    let authority = daemon.authority.get().ok_or(ClusterCaKeyError::NoKey)?;
+    let authority = service.key.get().ok_or(ClusterCaKeyError::NoKey)?;
     let key = ask::StoreCaKey(CaKey(authority.to_pem()));
-    rpc_client::ca_key_command(daemon, to, key, "store the CA key").await.map_err(ClusterCaKeyError::Transfer)
+    service.peers.ca_key_command(to, key, "store the CA key").await.map_err(ClusterCaKeyError::Transfer)
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.
-pub(crate) async fn store_key(daemon: &DaemonContext, key: &CaKey) -> Result<(), ClusterCaKeyError> {
-    if daemon.is_witness() {
+pub(crate) async fn store_key(service: &CaKeyService, key: &CaKey) -> Result<(), ClusterCaKeyError> {
+    if service.cluster.is_witness() {
         return Err(ClusterCaKeyError::Witness);
     }
     let authority = ClusterCa::from_pem(key.0.as_bytes())?;
     // This node's own certificate was issued by the cluster's CA, so it shows which key is the right one.
-    if authority.fingerprint() != daemon.identity.ca_fingerprint() {
+    if authority.fingerprint() != service.cluster.identity.ca_fingerprint() {
         return Err(ClusterCaKeyError::OtherCluster);
     }
 
-    let path = daemon.dir.authority();
+    let path = service.dir.authority();
     let saved = tokio::task::spawn_blocking(move || authority.save(&path).map(|()| authority)).await;
     let authority = saved.map_err(ClusterCaKeyError::Interrupted)??;
     // A second copy is the same key.
-    let _ = daemon.authority.set(authority);
+    let _ = service.key.set(authority);
     tracing::info!("this node has received the cluster's CA key");
 
     // In an older cluster, the others learn of it at the next start of this daemon.
-    if daemon.applied().level >= HEALING_SINCE {
-        let stored = propose(daemon, daemon.minter().next_id(), Command::CaKeyStored {}).await;
+    if service.cluster.applied().level >= HEALING_SINCE {
+        let stored = service.cluster.propose_for_index(Command::CaKeyStored {}).await;
         stored.map_err(ClusterCaKeyError::Transfer)?;
     }
     Ok(())
 }
 
 /// Copies the key to another node whenever this one has the only copy. Never returns.
-pub(crate) async fn run(daemon: &DaemonContext) {
+pub(crate) async fn run(service: &CaKeyService) {
     let mut delay = CHECK_INTERVAL;
     loop {
         tokio::time::sleep(delay).await;
         // Every node picks the sender and the receiver from the cluster state. Only the sender acts.
-        let copy = pollux_healing::ca_key::next_copy(&daemon.applied(), daemon.wall.now());
+        let copy = pollux_healing::ca_key::next_copy(&service.cluster.applied(), service.cluster.wall.now());
         delay = CHECK_INTERVAL;
         if let Some((from, to)) = copy
-            && from == daemon.identity.node()
-            && let Err(error) = send_key(daemon, to).await
+            && from == service.cluster.identity.node()
+            && let Err(error) = send_key(service, to).await
         {
-            tracing::warn!(to = daemon.name_of(to), %error, "cannot copy the cluster's CA key");
+            tracing::warn!(to = service.cluster.name_of(to), %error, "cannot copy the cluster's CA key");
             delay *= 5;
         }
     }

@@ -7,12 +7,9 @@ use pollux_api::{Problem, ProblemCode};
 use pollux_link::JoinToken;
 use pollux_state::id::NodeId;
 
-use crate::{
-    daemon_context::DaemonContext,
-    peers::{
-        rpc::{GuestProblems, ask},
-        rpc_client,
-    },
+use crate::peers::{
+    rpc::{GuestProblems, ask},
+    rpc_client::PeerClient,
 };
 
 /// Smallest skew that is reported, in milliseconds: a response can take that long.
@@ -20,11 +17,12 @@ const SKEW_THRESHOLD_MS: u64 = 3_000;
 
 /// Returns a node's problem report, and how far its clock is ahead of this node's in milliseconds (`None`: not
 /// reported).
-pub(crate) async fn query_node(daemon: &DaemonContext, node: NodeId) -> (GuestProblems, Option<i64>) {
-    let sent_at = daemon.wall.now();
-    let report = rpc_client::query(daemon, node, ask::VmProblems).await.unwrap_or_default();
+pub(crate) async fn query_node(peers: &PeerClient, node: NodeId) -> (GuestProblems, Option<i64>) {
+    let sent_at = peers.cluster.wall.now();
+    let report = peers.query(node, ask::VmProblems).await.unwrap_or_default();
     // The other node is assumed to have read its clock halfway through the round trip.
-    let ahead = report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, daemon.wall.now()).cast_signed());
+    let ahead =
+        report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, peers.cluster.wall.now()).cast_signed());
     (report, ahead)
 }
 
@@ -49,13 +47,13 @@ pub(crate) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
 }
 
 /// The current time by the clock of the node that made a token, or by this node's if that one cannot be asked.
-pub(crate) async fn token_issuer_time(daemon: &DaemonContext, secret: &[u8; 32]) -> u64 {
-    let issuer = daemon.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.by);
+pub(crate) async fn token_issuer_time(peers: &PeerClient, secret: &[u8; 32]) -> u64 {
+    let issuer = peers.cluster.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.by);
     let ahead = match issuer {
-        Some(issuer) if issuer != daemon.identity.node() => query_node(daemon, issuer).await.1,
+        Some(issuer) if issuer != peers.cluster.identity.node() => query_node(peers, issuer).await.1,
         _ => None,
     };
-    daemon.wall.now().saturating_add_signed(ahead.unwrap_or_default())
+    peers.cluster.wall.now().saturating_add_signed(ahead.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -7,20 +7,31 @@ use pollux_state::{
     vm::{Vm, VmPlacementPriority},
 };
 
-use crate::{
-    api_helpers::{DaemonApiService, down_nodes},
-    name_list_format::format_names,
-};
+use crate::{name_list_format::format_names, services::NodeService};
 
 const REQUESTED_ADVICE: &str = "the VMs start when all hosts have restarted, or five minutes after half of them have. To \
     start them now: `pollux cluster start`";
 const QUORUM_ADVICE: &str = "start the hosts again; the VMs start when a majority of the voters is back";
 
-impl DaemonApiService {
+impl NodeService {
+    pub(crate) async fn cluster_shutdown(&self) -> Result<ClusterShutdownView, ApiError> {
+        Ok(self.shutdown_view().await)
+    }
+
+    pub(crate) async fn shut_down_cluster(&self) -> Result<ClusterShutdownView, ApiError> {
+        self.cluster.propose(Command::ShutDownCluster {}).await?;
+        Ok(self.shutdown_view().await)
+    }
+
+    pub(crate) async fn start_cluster(&self) -> Result<ClusterShutdownView, ApiError> {
+        self.end_shutdown().await?;
+        Ok(self.shutdown_view().await)
+    }
+
     /// The progress of a cluster shutdown: the VMs that still have an owner, and the hosts that have yet to restart.
     pub(crate) async fn shutdown_view(&self) -> ClusterShutdownView {
-        let down = down_nodes(self.health().await.as_ref());
-        let state = self.applied();
+        let down = self.cluster.down_nodes().await;
+        let state = self.cluster.applied();
 
         let mut running = Vec::new();
         let mut unreachable = Vec::new();
@@ -42,14 +53,14 @@ impl DaemonApiService {
 
     /// Ends a shutdown that a user has requested, if there is one.
     pub(crate) async fn end_shutdown(&self) -> Result<(), ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let Some(shutdown) = &state.shutdowns.cluster else { return Ok(()) };
         match shutdown.phase {
             ShutdownPhase::Requested { .. } => {
                 // VMs of high priority start first, and the leader continues with the others. `after` makes the log
                 // refuse this if the shutdown has changed meanwhile.
                 let command = Command::ResumeVms { after: shutdown.id, priority: Some(VmPlacementPriority::High) };
-                self.propose(command).await.map(drop)
+                self.cluster.propose(command).await.map(drop)
             }
             // No user asked for this one: voters are exiting, and the VMs would lose the quorum that they need.
             ShutdownPhase::QuorumEnding => {

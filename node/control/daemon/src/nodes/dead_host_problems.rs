@@ -11,7 +11,7 @@ use pollux_state::{
     vm::{DesiredVmState, Vm, VmOwnershipPhase},
 };
 
-use crate::{api_helpers::DownNodes, name_list_format::format_names, storage};
+use crate::{cluster_handle::DownNodes, name_list_format::format_names, storage};
 
 /// The remedy for a node with an injected fault.
 pub(crate) const END_FAULT_ADVICE: &str = "none, the fault expires automatically. To end it now: `pollux chaos abort`, \

@@ -11,7 +11,7 @@ use pollux_wire::{
     rpc_error_codes,
 };
 
-use crate::daemon_context::DaemonContext;
+use crate::services::CaKeyService;
 
 /// Time limit for the cluster's decision, in milliseconds.
 const DECIDE_MS_MAX: u64 = 8_000;
@@ -23,12 +23,12 @@ pub(crate) fn role_of(node: &Node) -> PeerMembershipRole {
 
 /// Admits a node. `at` is the time by the clock of the node that made the token.
 pub(crate) async fn admit(
-    daemon: &DaemonContext,
+    service: &CaKeyService,
     at: UnixMs,
     request: JoinRequest,
 ) -> Result<JoinReply, RpcErrorReply> {
     // The check comes first, so that no token is used up by a node that cannot issue the certificate.
-    let Some(authority) = daemon.authority.get() else {
+    let Some(authority) = service.key.get() else {
         let reason = "this node does not have the cluster's CA key; ask one that has it";
         return Err(RpcErrorReply::new(rpc_error_codes::TRY_ANOTHER_NODE, reason));
     };
@@ -45,19 +45,19 @@ pub(crate) async fn admit(
         user: None,
         scope: None,
         trigger: None,
-        id: daemon.minter().next_id(),
-        by: daemon.identity.node(),
+        id: service.cluster.ids.next_id(),
+        by: service.cluster.identity.node(),
         at,
         command,
     };
-    let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
+    let applied = service.cluster.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
     let applied = applied.map_err(|error| propose_error_reply(&error))?;
     let outcome = applied.outcome.into_result().map_err(|refusal| refusal_reply(&refusal))?;
     let ApplyOutcome::Joined(node) = outcome else {
         return Err(RpcErrorReply::internal(format!("unexpected outcome of a join: {outcome:?}")));
     };
 
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     // The node may have been removed again since its join committed.
     let Some(role) = state.nodes.get(&node).map(role_of) else {
         return Err(refusal_reply(&Refusal::Removed(request.name.clone())));

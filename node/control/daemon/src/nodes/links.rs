@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_api::{AddNodeLink, ApiError, ErrorCode, LinkTraffic, NodeLinkView, Problem, ProblemCode};
+use pollux_api::{AddNodeLink, ApiError, ErrorCode, LinkTraffic, NodeLinkView, NodeView, Problem, ProblemCode};
 use pollux_link::NodeAddresses;
 use pollux_state::{
     ClusterState, Command,
@@ -17,10 +17,8 @@ use pollux_state::{
 use pollux_wire::rpc_error_codes::RemoteError;
 
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, dry_run_commands},
-    daemon_context::DaemonContext,
-    name_list_format::format_names,
-    peers::{rpc::ask, rpc_client},
+    cluster_handle::DownNodes, name_list_format::format_names, name_lookup::find_node, peers::rpc::ask,
+    services::NodeService,
 };
 
 /// Interval between attempts to bind an address that is taken.
@@ -34,15 +32,15 @@ const PURPOSES: [(LinkTraffic, LinkPurpose); 4] = [
 ];
 
 /// Keeps the endpoint's links as the log has them.
-pub(crate) async fn configure(daemon: &DaemonContext) {
-    let mut applied = daemon.consensus.watch();
+pub(crate) async fn configure(service: &NodeService) {
+    let mut applied = service.cluster.consensus.watch();
     let mut configured = BTreeMap::new();
     loop {
         let state = applied.borrow_and_update().state.clone();
         let addresses = |node: &Node| (node.id, NodeAddresses { main: node.address, links: node.links.clone() });
         let nodes: BTreeMap<NodeId, NodeAddresses> = state.nodes.values().map(addresses).collect();
         if nodes != configured
-            && let Err(error) = daemon.endpoint.set_links(&nodes)
+            && let Err(error) = service.peers.endpoint.set_links(&nodes)
         {
             tracing::warn!(%error, "a link cannot be used");
             // Forces another attempt, even if the log does not change.
@@ -71,7 +69,22 @@ pub(crate) fn views(node: &Node) -> Vec<NodeLinkView> {
     node.links.iter().map(view).collect()
 }
 
-impl DaemonApiService {
+impl NodeService {
+    pub(crate) async fn add_link(&self, name: &str, request: AddNodeLink) -> Result<NodeView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let command = self.link_command(&state, find_node(&state, name)?, &request).await?;
+        self.cluster.propose(command).await?;
+        self.node(name).await
+    }
+
+    pub(crate) async fn remove_link(&self, name: &str, number: &str) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.cluster.current_state().await, name)?.id;
+        let number =
+            number.parse().map_err(|_| ApiError::invalid(format!("{number:?} is not the number of a link")))?;
+        self.cluster.propose(Command::SetLink { node, number, link: None }).await?;
+        self.node(name).await
+    }
+
     /// The entry that adds a link, or changes the one with that address.
     pub(crate) async fn link_command(
         &self,
@@ -86,13 +99,13 @@ impl DaemonApiService {
         let requested = PURPOSES.iter().filter(|(traffic, _)| request.traffic.contains(traffic));
         let purposes = requested.map(|(_, purpose)| *purpose).collect();
         let command = Command::SetLink { node: node.id, number, link: Some(NodeLink { address, purposes }) };
-        dry_run_commands(&self.0, state, [&command])?;
+        self.cluster.dry_run(state, [&command])?;
 
         // The node listens on the address of an existing link itself, so the check would find the port taken.
         if known.is_some() {
             return Ok(command);
         }
-        match rpc_client::query(&self.0, node.id, ask::CheckAddress(address)).await {
+        match self.peers.query(node.id, ask::CheckAddress(address)).await {
             Some(Ok(())) => Ok(command),
             Some(Err(RemoteError(why))) => Err(ApiError::invalid(format!("{name} cannot listen on {address}: {why}"))
                 .node(name)

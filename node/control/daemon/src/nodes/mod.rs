@@ -1,5 +1,6 @@
 //! Cluster membership, and what is known about each host.
 
+mod administration;
 pub(crate) mod bind_address;
 pub(crate) mod ca_key_replication;
 pub(crate) mod clock_skew;
@@ -8,6 +9,7 @@ pub(crate) mod dead_host_problems;
 pub(crate) mod host_check;
 pub(crate) mod host_info;
 pub(crate) mod join_admission;
+mod join_tokens;
 pub(crate) mod links;
 pub(crate) mod node_removal;
 pub(crate) mod quorum_loss_recovery;

@@ -3,7 +3,7 @@
 //! Each step is a separate, repeatable log entry that compares the state with what the operator saw. After an
 //! interruption, the operator reruns the command.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, LostHostDeclaration, ReleaseLostVmRequest, RemoveNode, RemovedView, VmView};
 use pollux_raft::{LivenessVerdict, LostLogEntries, OwnNodeRemovalEvidence};
@@ -18,33 +18,33 @@ use pollux_state::{
 use pollux_state_dir::dir::{self, NodeConfigFile, StateDir};
 
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, proposal, submit},
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
     error::DaemonRunError,
     name_list_format::format_names,
     name_lookup::{find_node, find_vm},
     nodes::dead_host_problems,
+    services::NodeService,
     storage::{self, DataLossPlan, DataLossStep},
 };
 
 /// Longest wait of a removed node until the log no longer needs its vote, in milliseconds.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
 
-impl DaemonApiService {
+impl NodeService {
     pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseLostVmRequest) -> Result<VmView, ApiError> {
-        let vm = find_vm(&*self.state().await, name)?.id;
+        let vm = find_vm(&*self.cluster.current_state().await, name)?.id;
         let expect = Generation(request.generation);
-        self.propose(Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: request.operator })).await?;
-        self.vm_view_by_name(name).await
+        self.cluster.propose(Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: request.operator })).await?;
+        self.vms.vm_view_by_name(name).await
     }
 
     /// Removes a node from the cluster. If the operator declares it lost, its VMs are released first.
     pub(crate) async fn remove_member(&self, name: &str, request: RemoveNode) -> Result<RemovedView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let node = find_node(&state, name)?;
         self.check_ca_key_survives(&state, node).await?;
         // The heir becomes the home of the node's stopped VMs.
-        let Some(heir) = fallback_home(&state, node.id, self.0.identity.node()) else {
+        let Some(heir) = fallback_home(&state, node.id, self.cluster.identity.node()) else {
             let message = format!(
                 "{name} is the last node of the cluster that runs VMs; to dissolve the cluster, stop \
         its daemon and delete its state directory"
@@ -73,7 +73,7 @@ impl DaemonApiService {
         view.poorer = state.volumes.values().filter(loses_replica).map(|volume| volume.name.clone()).collect();
         view.heir = state.name_of(heir).unwrap_or_default().to_owned();
 
-        self.propose(command).await.map_err(|error| with_released_vms(&view, error))?;
+        self.cluster.propose(command).await.map_err(|error| with_released_vms(&view, error))?;
         Ok(view)
     }
 
@@ -86,7 +86,7 @@ impl DaemonApiService {
             return Ok(());
         }
 
-        let Some(health) = self.health().await else {
+        let Some(health) = self.cluster.health().await else {
             let message = format!("it is unknown whether {}, which alone has the CA key, is alive", node.name);
             let hint = "try again in a moment; see `pollux cluster status`";
             return Err(ApiError::new(ErrorCode::NoQuorum, message).node(&node.name).hint(hint));
@@ -116,21 +116,21 @@ impl DaemonApiService {
         let releases = plan_releases(state, node, &operator, &expected)?;
 
         // Dry-run all steps, so that none runs if the last would be rejected.
-        let released = dry_run_commands(&self.0, state, releases.iter().map(|release| &release.command))?;
+        let released = self.cluster.dry_run(state, releases.iter().map(|release| &release.command))?;
         let abandoned = if give_up_data {
-            storage::plan_data_loss(&self.0, released, node, &operator, &self.down().await)?
+            storage::plan_data_loss(&self.cluster, released, node, &operator, &self.cluster.down_nodes().await)?
         } else {
             check_no_data_loss(&released, node)?;
             DataLossPlan { final_state: released, ..DataLossPlan::default() }
         };
-        dry_run_commands(&self.0, &abandoned.final_state, [last])?;
+        self.cluster.dry_run(&abandoned.final_state, [last])?;
         // Giving up data cannot be undone, so the node must be known as lost before anything is committed.
         if !abandoned.steps.is_empty() {
             self.check_unresponsive(state, node).await?;
         }
 
         for release in releases {
-            self.propose(release.command).await?;
+            self.cluster.propose(release.command).await?;
             let done = if release.is_take_back { &mut view.taken_back } else { &mut view.released };
             done.push(release.vm.to_owned());
         }
@@ -141,7 +141,8 @@ impl DaemonApiService {
                 DataLossStep::Propose(command) => self.propose_abandon_step(node, *command).await,
                 // The VM's firmware variables or TPM state were lost with the node, so it gets a new volume for them.
                 DataLossStep::ReplaceNvram(renewal) => {
-                    self.propose_with_nvram(std::slice::from_ref(&renewal.volume), |created| renewal.command(created))
+                    self.volumes
+                        .propose_with_nvram(std::slice::from_ref(&renewal.volume), |created| renewal.command(created))
                         .await
                 }
             };
@@ -160,15 +161,15 @@ impl DaemonApiService {
 
     /// Commits one step of abandoning a lost node's data. The leader rejects it if the node has returned.
     async fn propose_abandon_step(&self, lost: NodeId, command: Command) -> Result<(), ApiError> {
-        let step = proposal(&self.0, self.0.minter().next_id(), command);
-        submit(&self.0, step, Some(lost)).await?;
+        let step = self.cluster.proposal(command);
+        self.cluster.submit(step, Some(lost)).await?;
         Ok(())
     }
 
     /// Refuses to abandon the data of a node with recent heartbeats, before any VM is released. Each step checks again.
     async fn check_unresponsive(&self, state: &ClusterState, node: NodeId) -> Result<(), ApiError> {
         let name = state.name_of(node).unwrap_or_default();
-        let health = self.health().await;
+        let health = self.cluster.health().await;
         let Some(health) = health.as_ref().and_then(|all| all.get(&node)) else {
             let message = format!("it is unknown whether {name} is lost, and its data is kept");
             let hint = "try again in a moment; see `pollux cluster status`";
@@ -275,9 +276,9 @@ fn with_step_count(mut error: ApiError, done: usize, steps: usize) -> ApiError {
 }
 
 /// Waits until this node is removed. Returns the daemon's exit reason.
-pub(crate) async fn wait_removed(daemon: &Arc<DaemonContext>) -> DaemonRunError {
-    let name = daemon.identity.name().to_owned();
-    let how = match daemon.consensus.wait_for_removal().await {
+pub(crate) async fn wait_removed(cluster: &ClusterHandle) -> DaemonRunError {
+    let name = cluster.identity.name().to_owned();
+    let how = match cluster.consensus.wait_for_removal().await {
         OwnNodeRemovalEvidence::Committed => "the cluster decided it".to_owned(),
         OwnNodeRemovalEvidence::RejectedByPeer(by) => format!("another node refuses it ({by})"),
     };
@@ -287,9 +288,9 @@ pub(crate) async fn wait_removed(daemon: &Arc<DaemonContext>) -> DaemonRunError 
 
 /// Waits until the leader shows that this node's log lacks entries that the node had acknowledged. Returns the reason
 /// for the daemon to end and not to start again.
-pub(crate) async fn wait_log_loss(daemon: &DaemonContext, dir: &StateDir, node: &NodeConfigFile) -> DaemonRunError {
-    let LostLogEntries { last, acknowledged } = daemon.consensus.wait_for_lost_entries().await;
-    let name = daemon.identity.name().to_owned();
+pub(crate) async fn wait_log_loss(cluster: &ClusterHandle, dir: &StateDir, node: &NodeConfigFile) -> DaemonRunError {
+    let LostLogEntries { last, acknowledged } = cluster.consensus.wait_for_lost_entries().await;
+    let name = cluster.identity.name().to_owned();
     let what = format!("its log ends at entry {last}, but it had acknowledged entry {acknowledged}");
     tracing::error!(node = name, what, "this node's log has lost entries; this daemon is exiting");
 
@@ -305,8 +306,8 @@ pub(crate) async fn wait_log_loss(daemon: &DaemonContext, dir: &StateDir, node: 
 }
 
 /// Keeps a removed node up until its removal no longer needs its vote.
-pub(crate) async fn leave(daemon: &DaemonContext) {
-    if !daemon.consensus.wait_for_demotion(Duration::from_millis(LEAVE_TIMEOUT_MS)).await {
+pub(crate) async fn leave(cluster: &ClusterHandle) {
+    if !cluster.consensus.wait_for_demotion(Duration::from_millis(LEAVE_TIMEOUT_MS)).await {
         tracing::warn!("the cluster may still need this node's vote; if it has no quorum now, start this daemon again");
     }
 }

@@ -18,8 +18,8 @@ use pollux_state::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    api_helpers::{DownNodes, propose},
-    daemon_context::DaemonContext,
+    cluster_handle::{ClusterHandle, DownNodes},
+    services::UplinkMonitor,
 };
 
 /// Longest interval between samples.
@@ -35,41 +35,41 @@ struct UplinkReport {
 }
 
 /// Never returns, except on a witness.
-pub(crate) async fn run(daemon: &DaemonContext) {
-    if !daemon.is_witness() {
+pub(crate) async fn run(service: &UplinkMonitor) {
+    if !service.cluster.is_witness() {
         // A report may wait for a quorum, and sampling must not.
         let (sender, receiver) = watch::channel(UplinkReport::default());
-        tokio::join!(sample(daemon, sender), report(daemon, receiver), watch_vlans(daemon));
+        tokio::join!(sample(service, sender), report(&service.cluster, receiver), watch_vlans(service));
     }
 }
 
-fn last_report(daemon: &DaemonContext) -> UplinkReport {
-    let state = daemon.applied();
-    let Some(node) = state.nodes.get(&daemon.identity.node()) else { return UplinkReport::default() };
+fn last_report(cluster: &ClusterHandle) -> UplinkReport {
+    let state = cluster.applied();
+    let Some(node) = state.nodes.get(&cluster.identity.node()) else { return UplinkReport::default() };
     UplinkReport { lost: node.lost_uplinks.clone(), present: node.uplinked_bridges.clone() }
 }
 
 /// Polls the uplinks of the bridges that any VM uses, and publishes the lost and the present ones to `reports`.
-async fn sample(daemon: &DaemonContext, reports: watch::Sender<UplinkReport>) {
+async fn sample(service: &UplinkMonitor, reports: watch::Sender<UplinkReport>) {
     let started = Instant::now();
     let mut in_use = BTreeSet::new();
     let mut peers = PeerUplinks::default();
-    let mut applied = daemon.consensus.watch();
+    let mut applied = service.cluster.consensus.watch();
     applied.mark_changed();
     loop {
         if applied.has_changed().unwrap_or_default() {
             let state = applied.borrow_and_update().state.clone();
             // VMs on other hosts count too, since they may migrate or restart here.
             in_use = distinct(state.vms.values().flat_map(|vm| vm.spec.connected_nics()).map(|nic| &nic.bridge));
-            peers = PeerUplinks::of(&state, daemon.identity.node());
+            peers = PeerUplinks::of(&state, service.cluster.identity.node());
         }
 
         let mut pause = SAMPLE_INTERVAL;
         match sample_bridges(&in_use).await {
             Ok(samples) => {
                 let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-                let mut uplinks = daemon.uplinks.lock();
-                uplinks.update(now, &samples, &peers, &last_report(daemon).lost);
+                let mut uplinks = service.tracker.lock();
+                uplinks.update(now, &samples, &peers, &last_report(&service.cluster).lost);
                 // An entry with too many bridges would be refused, and the lost ones with it.
                 let present = uplinks.present().into_iter().take(BRIDGES_MAX).collect();
                 reports.send_replace(UplinkReport { lost: uplinks.lost(), present });
@@ -103,34 +103,34 @@ async fn sample_bridges(names: &BTreeSet<String>) -> io::Result<BTreeMap<String,
 }
 
 /// Commits each sample that differs from the log's. After a failed proposal, the next sample is the retry.
-async fn report(daemon: &DaemonContext, mut reports: watch::Receiver<UplinkReport>) {
+async fn report(cluster: &ClusterHandle, mut reports: watch::Receiver<UplinkReport>) {
     while reports.changed().await.is_ok() {
         let mut report = reports.borrow_and_update().clone();
-        let level = daemon.applied().level;
+        let level = cluster.applied().level;
         // Older nodes do not know `present`, and below `HEALING_SINCE` they do not know the entry at all.
         if level < UPLINK_INVENTORY_SINCE {
             report.present.clear();
         }
-        if level < HEALING_SINCE || report == last_report(daemon) {
+        if level < HEALING_SINCE || report == last_report(cluster) {
             continue;
         }
 
         let command = Command::ReportUplinks { lost: report.lost, present: report.present };
-        if let Err(error) = propose(daemon, daemon.minter().next_id(), command).await {
+        if let Err(error) = cluster.propose_for_index(command).await {
             tracing::debug!(%error, "cannot report the state of the uplinks");
         }
     }
 }
 
 /// Finds the local guests' NICs whose VLANs no uplink carries. A port loses its VLANs when it is attached again.
-async fn watch_vlans(daemon: &DaemonContext) {
+async fn watch_vlans(service: &UplinkMonitor) {
     loop {
         tokio::time::sleep(VLAN_INTERVAL).await;
-        let state = daemon.applied();
-        let nics = state.vms_owned_by(daemon.identity.node()).flat_map(|vm| vm.spec.connected_nics());
+        let state = service.cluster.applied();
+        let nics = state.vms_owned_by(service.cluster.identity.node()).flat_map(|vm| vm.spec.connected_nics());
         let nics: Vec<Nic> = nics.cloned().collect();
         drop(state);
-        *daemon.nics_without_vlans.lock() = pollux_agent::find_missing_vlans(nics).await;
+        *service.nics_without_vlans.lock() = pollux_agent::find_missing_vlans(nics).await;
     }
 }
 

@@ -12,42 +12,38 @@ use pollux_state::{
     notifications::{NotifyChannel, NotifyTarget, WebhookFormat},
 };
 
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands},
-    host_secrets,
-    name_lookup::not_found,
-};
+use crate::{host_secrets, name_lookup::not_found, services::NotificationService};
 
-impl Notifications for DaemonApiService {
+impl Notifications for NotificationService {
     async fn channels(&self) -> Result<Vec<NotifyChannelView>, ApiError> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         Ok(state.notifications.channels.iter().map(|(name, channel)| view(&state, name, channel)).collect())
     }
 
     async fn add_channel(&self, request: AddNotifyChannel) -> Result<NotifyChannelView, ApiError> {
         let target = address::parse(&request).map_err(|error| ApiError::invalid(error.to_string()))?;
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let add = |target, secret| NotifyCommand::AddChannel { name: request.name.clone(), target, secret }.into();
         // No secret is stored for a channel that would be refused.
-        dry_run_commands(&self.0, &state, [&add(target.clone(), None)])?;
+        self.cluster.dry_run(&state, [&add(target.clone(), None)])?;
 
         // Witnesses have a copy of the log, so the password or the webhook's URL goes into a file on the hosts instead.
         let (target, secret) = self.without_secret(&state, target).await?;
-        self.propose(add(target, secret)).await?;
-        let state = self.applied();
+        self.cluster.propose(add(target, secret)).await?;
+        let state = self.cluster.applied();
         Ok(view(&state, &request.name, find(&state, &request.name)?))
     }
 
     /// Sends a test message from this node, and reports any failure to the caller.
     async fn test_channel(&self, name: &str) -> Result<NotifyChannelView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let channel = find(&state, name)?;
         let item = message::item(
             NotificationKind::Info,
-            self.0.wall.now(),
+            self.cluster.wall.now(),
             format!("this is a test of notification channel {name}"),
         );
-        let node = self.0.identity.name();
+        let node = self.cluster.identity.name();
         let server = address::server(&channel.target);
         let failed = |message: String| ApiError::new(ErrorCode::NotificationFailed, message).node(node);
 
@@ -74,9 +70,9 @@ impl Notifications for DaemonApiService {
     }
 
     async fn remove_channel(&self, name: &str) -> Result<NotifyChannelView, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let last = view(&state, name, find(&state, name)?);
-        self.propose(NotifyCommand::RemoveChannel { name: name.into() }.into()).await?;
+        self.cluster.propose(NotifyCommand::RemoveChannel { name: name.into() }.into()).await?;
         Ok(last)
     }
 }
@@ -90,7 +86,7 @@ pub(super) enum SendError {
     Delivery(DeliveryError),
 }
 
-impl DaemonApiService {
+impl NotificationService {
     /// Sends one message from this node.
     pub(super) async fn send(
         &self,
@@ -117,10 +113,11 @@ impl DaemonApiService {
         if let Some(id) = channel.secret
             && let Some(secret) = target.secret_mut()
         {
-            *secret = host_secrets::fetch(&self.0, id).await.map_err(SendError::Secret)?;
+            *secret = host_secrets::fetch(&self.secrets, id).await.map_err(SendError::Secret)?;
         }
 
-        let message = message::compose(&self.0.identity.cluster().to_string(), self.0.identity.name(), items);
+        let message =
+            message::compose(&self.cluster.identity.cluster().to_string(), self.cluster.identity.name(), items);
         pollux_notify::deliver(&target, &message).await.map_err(SendError::Delivery)
     }
 
@@ -133,7 +130,7 @@ impl DaemonApiService {
         if state.level >= HOST_SECRETS_SINCE
             && let Some(secret) = address::take_secret(&mut target)
         {
-            return Ok((target, Some(host_secrets::store(&self.0, secret).await?)));
+            return Ok((target, Some(host_secrets::store(&self.secrets, secret).await?)));
         }
         Ok((target, None))
     }

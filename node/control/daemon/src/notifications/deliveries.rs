@@ -6,7 +6,6 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pollux_http::Cluster as _;
 use pollux_notify::{
     DeliveryError,
     deferred_mail::{DeferredMail, DeferredMessage},
@@ -24,7 +23,7 @@ use pollux_state::{
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::channels::SendError;
-use crate::api_helpers::DaemonApiService;
+use crate::{cluster_handle::ClusterHandle, services::NotificationService};
 
 /// Interval between checks for events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,21 +32,25 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 
 /// The state, if this node leads a cluster that has channels.
-fn state_as_leader(api: &DaemonApiService) -> Option<Arc<ClusterState>> {
-    let leads = *api.consensus().leader().borrow() == Some(api.0.identity.node());
-    let state = api.applied();
+fn state_as_leader(cluster: &ClusterHandle) -> Option<Arc<ClusterState>> {
+    let leads = *cluster.consensus.leader().borrow() == Some(cluster.identity.node());
+    let state = cluster.applied();
     if leads && !state.notifications.is_unused() { Some(state) } else { None }
 }
 
 /// While this node leads, commits an event whenever a problem of the cluster appears or clears. Never returns.
-pub(super) async fn record_problems(api: &DaemonApiService) {
+pub(super) async fn record_problems(service: &NotificationService) {
     let mut tracker = ProblemTracker::default();
     loop {
-        let nodes = u32::try_from(api.applied().nodes.len()).unwrap_or_default();
+        let nodes = u32::try_from(service.cluster.applied().nodes.len()).unwrap_or_default();
         // Each sample queries all nodes, so a larger cluster is sampled less often.
         sleep(SAMPLE_INTERVAL + SAMPLE_INTERVAL_PER_NODE * nodes).await;
 
-        let status = if state_as_leader(api).is_some() { api.cluster().await.ok() } else { None };
+        let status = if state_as_leader(&service.cluster).is_some() {
+            service.monitoring.cluster_status().await.ok()
+        } else {
+            None
+        };
         // A status without a failure tolerance was made without a quorum, or without the health of the nodes.
         let Some(status) = status.filter(|status| status.may_lose.is_some()) else {
             // The tracker compares consecutive samples, so it starts afresh after a gap.
@@ -55,26 +58,27 @@ pub(super) async fn record_problems(api: &DaemonApiService) {
             continue;
         };
 
-        let (raised, cleared) = tracker.update(&status.problems, &api.applied().notifications.open_problems);
+        let (raised, cleared) =
+            tracker.update(&status.problems, &service.cluster.applied().notifications.open_problems);
         if !raised.is_empty() || !cleared.is_empty() {
-            record(api, NotifyCommand::RecordProblems { raised, cleared }).await;
+            record(&service.cluster, NotifyCommand::RecordProblems { raised, cleared }).await;
         }
     }
 }
 
 /// The state, if this node delivers the events. A witness has no secrets, so while one leads, the first host does.
-fn state_as_sender(api: &DaemonApiService) -> Option<Arc<ClusterState>> {
-    let state = api.applied();
-    let mut sender = (*api.consensus().leader().borrow())?;
+fn state_as_sender(cluster: &ClusterHandle) -> Option<Arc<ClusterState>> {
+    let state = cluster.applied();
+    let mut sender = (*cluster.consensus.leader().borrow())?;
     // Below this level the secrets are still in the log, so a witness can send too.
     if state.level >= HOST_SECRETS_SINCE && state.nodes.get(&sender)?.witness {
         sender = state.hosts().map(|host| host.id).find(|host| !state.availability.down.contains(host))?;
     }
-    if sender == api.0.identity.node() { Some(state) } else { None }
+    if sender == cluster.identity.node() { Some(state) } else { None }
 }
 
 /// Serves each channel by itself, so that a slow server delays no other.
-pub(super) async fn deliver(api: &DaemonApiService) {
+pub(super) async fn deliver(service: &NotificationService) {
     let mut served = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     let mut ticks = interval(POLL_INTERVAL);
@@ -85,11 +89,11 @@ pub(super) async fn deliver(api: &DaemonApiService) {
                 served.remove(&name);
             }
             _ = ticks.tick() => {
-                let Some(state) = state_as_sender(api) else { continue };
+                let Some(state) = state_as_sender(&service.cluster) else { continue };
                 for name in state.notifications.channels.keys() {
                     // `served` has the channels with a running task, so that each gets only one.
                     if served.insert(name.clone()) {
-                        running.push(serve(api, name.clone()));
+                        running.push(serve(service, name.clone()));
                     }
                 }
             }
@@ -98,19 +102,19 @@ pub(super) async fn deliver(api: &DaemonApiService) {
 }
 
 /// Serves a channel until it is removed, or another node sends. Returns its name.
-async fn serve(api: &DaemonApiService, name: String) -> String {
+async fn serve(service: &NotificationService, name: String) -> String {
     let started = Instant::now();
     let mut outbox = Outbox::default();
     let mut deferred = DeferredMail::default();
-    while let Some(state) = state_as_sender(api)
+    while let Some(state) = state_as_sender(&service.cluster)
         && let Some(channel) = state.notifications.channels.get(&name)
     {
         // An earlier version may have left the channel's password or URL in the log.
         if channel.secret.is_none() {
-            move_secret(api, &state, &name, channel).await;
+            move_secret(service, &state, &name, channel).await;
         }
 
-        let attempt = Box::pin(send_due(api, &state, channel, &mut outbox, &mut deferred, started)).await;
+        let attempt = Box::pin(send_due(service, &state, channel, &mut outbox, &mut deferred, started)).await;
         // `delivered` is the number of the last event sent. It is committed only after the delivery, so a sender that
         // dies in between causes a repeated message, never a lost one. The same failure is not committed twice.
         if let Some((delivered, failure)) = attempt
@@ -119,7 +123,7 @@ async fn serve(api: &DaemonApiService, name: String) -> String {
             if let Some(error) = &failure {
                 tracing::warn!(channel = name, error, "cannot deliver a notification");
             }
-            record(api, NotifyCommand::RecordDelivery { name: name.clone(), delivered, failure }).await;
+            record(&service.cluster, NotifyCommand::RecordDelivery { name: name.clone(), delivered, failure }).await;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -127,10 +131,10 @@ async fn serve(api: &DaemonApiService, name: String) -> String {
 }
 
 /// Takes the secret of a channel that an earlier version has added out of the state.
-async fn move_secret(api: &DaemonApiService, state: &ClusterState, name: &str, channel: &NotifyChannel) {
-    match api.without_secret(state, channel.target.clone()).await {
+async fn move_secret(service: &NotificationService, state: &ClusterState, name: &str, channel: &NotifyChannel) {
+    match service.without_secret(state, channel.target.clone()).await {
         Ok((target, Some(secret))) => {
-            record(api, NotifyCommand::MoveSecret { name: name.into(), target, secret }).await
+            record(&service.cluster, NotifyCommand::MoveSecret { name: name.into(), target, secret }).await
         }
         Ok((_, None)) => {}
         Err(error) => tracing::debug!(channel = name, %error, "the channel's secret stays in the log for now"),
@@ -139,7 +143,7 @@ async fn move_secret(api: &DaemonApiService, state: &ClusterState, name: &str, c
 
 /// Sends the events that are due. Returns the channel's new cursor and failure, if there was an attempt.
 async fn send_due(
-    api: &DaemonApiService,
+    service: &NotificationService,
     state: &ClusterState,
     channel: &NotifyChannel,
     outbox: &mut Outbox,
@@ -149,7 +153,7 @@ async fn send_due(
     let now = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     // A mail server may have told us to try some recipients later. Only those get the earlier message again.
     if let Some(mut message) = deferred.take_due(now()) {
-        resend(api, channel, &mut message).await;
+        resend(service, channel, &mut message).await;
         deferred.push(message, now());
     }
 
@@ -168,11 +172,11 @@ async fn send_due(
     };
     // A deposed leader does not know that yet, and its successor sends the same events.
     // Only a leader that a majority confirms answers this query.
-    api.health().await?;
+    service.cluster.health().await?;
 
     // This leaves the first `count` items to send. The cursor will stop just before the first of the others.
     let next_event = items.split_off(count).first().and_then(|item| item.event);
-    let result = Box::pin(api.send(channel, items.clone())).await;
+    let result = Box::pin(service.send(channel, items.clone())).await;
     let attempt = match &result {
         Ok(_) => Attempt::Delivered,
         Err(SendError::Delivery(error)) if error.may_be_too_long() => Attempt::TooLong,
@@ -198,8 +202,8 @@ async fn send_due(
 }
 
 /// Sends a deferred mail again, and leaves it with the recipients that the server still defers.
-async fn resend(api: &DaemonApiService, channel: &NotifyChannel, message: &mut DeferredMessage) {
-    match Box::pin(api.send_to(channel, Some(&message.recipients), message.items.clone())).await {
+async fn resend(service: &NotificationService, channel: &NotifyChannel, message: &mut DeferredMessage) {
+    match Box::pin(service.send_to(channel, Some(&message.recipients), message.items.clone())).await {
         Ok(rejected) | Err(SendError::Delivery(DeliveryError::Recipients(rejected))) => {
             message.recipients = rejected.deferred();
         }
@@ -207,8 +211,8 @@ async fn resend(api: &DaemonApiService, channel: &NotifyChannel, message: &mut D
     }
 }
 
-async fn record(api: &DaemonApiService, command: NotifyCommand) {
-    if let Err(error) = api.propose(command.into()).await {
+async fn record(cluster: &ClusterHandle, command: NotifyCommand) {
+    if let Err(error) = cluster.propose(command.into()).await {
         tracing::info!(%error, "the state of the notifications was not committed");
     }
 }

@@ -6,14 +6,13 @@ mod quorum_alert;
 
 pub(crate) use channels::problems;
 
-use crate::api_helpers::DaemonApiService;
+use crate::services::NotificationService;
 
 /// Sends notifications for as long as the daemon lives.
-pub(crate) async fn run(api: &DaemonApiService) {
+pub(crate) async fn run(service: &NotificationService) {
     tokio::join!(
-        Box::pin(deliveries::record_problems(api)),
-        Box::pin(deliveries::deliver(api)),
-        Box::pin(quorum_alert::run(api)),
-        Box::pin(crate::host_secrets::synchronize(api))
+        Box::pin(deliveries::record_problems(service)),
+        Box::pin(deliveries::deliver(service)),
+        Box::pin(quorum_alert::run(service))
     );
 }

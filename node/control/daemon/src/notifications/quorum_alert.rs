@@ -11,10 +11,7 @@ use pollux_notify::message;
 use pollux_state::{ClusterState, id::NodeId};
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    api_helpers::DaemonApiService,
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{cluster_handle::ClusterHandle, peers::rpc::ask, services::NotificationService};
 
 /// Interval between checks, and between attempts after a failed delivery.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,30 +21,31 @@ const ALERT_AFTER: Duration = Duration::from_secs(15);
 
 /// Alerts each channel when this node has had no leader for a while, and again when it has one. The delivery of events
 /// needs a leader, so it cannot report this. Never returns.
-pub(super) async fn run(api: &DaemonApiService) {
+pub(super) async fn run(service: &NotificationService) {
     let started = Instant::now();
     let mut alerted = BTreeSet::<String>::new();
     loop {
         sleep(POLL_INTERVAL).await;
-        let state = api.applied();
+        let state = service.cluster.applied();
         let channels = &state.notifications.channels;
         alerted.retain(|name| channels.contains_key(name));
         // The leader reports a node that cannot write its log.
-        if channels.is_empty() || api.consensus().status().failure.is_some() {
+        if channels.is_empty() || service.cluster.consensus.status().failure.is_some() {
             continue;
         }
 
         // A daemon that has never heard from a leader counts from its start.
-        let is_lost = api.consensus().since_leader_contact().unwrap_or_else(|| started.elapsed()) >= ALERT_AFTER;
+        let is_lost =
+            service.cluster.consensus.since_leader_contact().unwrap_or_else(|| started.elapsed()) >= ALERT_AFTER;
         // An alert is due on the channels that have not had it, and its resolution on those that have.
         let due: Vec<_> = channels.iter().filter(|(name, _)| alerted.contains(*name) != is_lost).collect();
         // Of the nodes that still reach each other, only one sends the alert. The same node later sends its resolution.
-        if due.is_empty() || (is_lost && !is_spokesman(api, &state).await) {
+        if due.is_empty() || (is_lost && !is_spokesman(service, &state).await) {
             continue;
         }
 
-        let item = alert(api, is_lost);
-        let results = join_all(due.iter().map(|(_, channel)| api.send(channel, vec![item.clone()]))).await;
+        let item = alert(&service.cluster, is_lost);
+        let results = join_all(due.iter().map(|(_, channel)| service.send(channel, vec![item.clone()]))).await;
         for ((name, _), result) in due.iter().zip(&results) {
             match result {
                 Ok(_) if is_lost => drop(alerted.insert((*name).clone())),
@@ -62,17 +60,17 @@ pub(super) async fn run(api: &DaemonApiService) {
 }
 
 /// True if no node before this one responds. Witnesses come last, because they have no secrets.
-async fn is_spokesman(api: &DaemonApiService, state: &ClusterState) -> bool {
+async fn is_spokesman(service: &NotificationService, state: &ClusterState) -> bool {
     let rank = |id: &NodeId| (state.nodes.get(id).is_some_and(|node| node.witness), *id);
-    let lower = state.nodes.iter().filter(|(id, _)| rank(id) < rank(&api.0.identity.node()));
+    let lower = state.nodes.iter().filter(|(id, _)| rank(id) < rank(&service.cluster.identity.node()));
     // The query serves only as a ping. Its content does not matter.
-    let pings = lower.map(|(node, _)| rpc_client::query(&api.0, *node, ask::RejectedRequests));
+    let pings = lower.map(|(node, _)| service.peers.query(*node, ask::RejectedRequests));
     join_all(pings).await.iter().all(Option::is_none)
 }
 
 /// The message that this node has lost the quorum, or has it back. Both carry the same problem ID.
-fn alert(api: &DaemonApiService, is_lost: bool) -> NotificationItem {
-    let node = api.0.identity.name();
+fn alert(cluster: &ClusterHandle, is_lost: bool) -> NotificationItem {
+    let node = cluster.identity.name();
     let (kind, text) = if is_lost {
         let hint = "see `pollux cluster status` on several nodes: unless the others have a quorum, nothing heals";
         (
@@ -82,5 +80,5 @@ fn alert(api: &DaemonApiService, is_lost: bool) -> NotificationItem {
     } else {
         (NotificationKind::Resolved, format!("resolved: node {node} has contact with a majority of the voters again"))
     };
-    NotificationItem { problem: Some(format!("no_quorum/{node}")), ..message::item(kind, api.0.wall.now(), text) }
+    NotificationItem { problem: Some(format!("no_quorum/{node}")), ..message::item(kind, cluster.wall.now(), text) }
 }

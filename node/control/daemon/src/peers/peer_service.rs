@@ -23,7 +23,7 @@ use pollux_wire::{
 };
 
 use crate::{
-    daemon_context::DaemonContext,
+    daemon::Daemon,
     nodes::{clock_skew, join_admission},
     peers::rpc_handlers,
     vms::{console, screen},
@@ -36,16 +36,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// try again.
 #[derive(Default)]
 pub(crate) struct PeerService {
-    daemon: OnceLock<Arc<DaemonContext>>,
+    daemon: OnceLock<Arc<Daemon>>,
 }
 
 impl PeerService {
-    pub(crate) fn open(&self, daemon: Arc<DaemonContext>) {
+    pub(crate) fn open(&self, daemon: Arc<Daemon>) {
         // Only the daemon's start opens it.
         let _ = self.daemon.set(daemon);
     }
 
-    fn daemon(&self) -> Result<&Arc<DaemonContext>, RpcErrorReply> {
+    fn daemon(&self) -> Result<&Arc<Daemon>, RpcErrorReply> {
         self.daemon.get().ok_or_else(|| RpcErrorReply::new(rpc_error_codes::BUSY, "the daemon is starting; try again"))
     }
 }
@@ -72,7 +72,7 @@ impl PeerRequestHandler for PeerService {
     }
 
     fn admits(&self, node: NodeId) -> bool {
-        self.daemon.get().is_none_or(|daemon| daemon.consensus.admits(node))
+        self.daemon.get().is_none_or(|daemon| daemon.cluster.consensus.admits(node))
     }
 
     fn call(
@@ -86,7 +86,7 @@ impl PeerRequestHandler for PeerService {
             let daemon = self.daemon()?;
             match method {
                 FORWARD | FORWARD_FOR => rpc_handlers::handle_peer_rpc(daemon, peer.role, method, &body).await,
-                method => daemon.consensus.serve(peer, method, body).await,
+                method => daemon.cluster.consensus.serve(peer, method, body).await,
             }
         })
     }
@@ -105,18 +105,18 @@ impl PeerRequestHandler for PeerService {
             let Some(daemon) = self.daemon.get() else { return };
             // Other nodes see the new incarnation, and may migrate a VM to it, before it manages VMs.
             if matches!(kind, VM_CONTROL | VM_PAGES) {
-                let _ = tokio::time::timeout(START_TIMEOUT, daemon.vms.wait()).await;
+                let _ = tokio::time::timeout(START_TIMEOUT, daemon.local.vms.wait()).await;
             }
-            let Some(vms) = daemon.vms() else { return };
-            let Some(volumes) = daemon.volumes() else { return };
+            let Some(vms) = daemon.local.vms() else { return };
+            let Some(volumes) = daemon.local.volumes() else { return };
 
             let node = peer.node;
             let malformed =
                 |what: &str, error| tracing::warn!(peer = %node, %error, "another daemon sent a malformed {what}");
             match kind {
                 REPLICA => volumes.session(peer, &header, send, recv).await,
-                CONSOLE => console::serve_peer(daemon.clone(), &header, recv, send).await,
-                SCREEN => screen::serve_peer(daemon.clone(), &header, recv, send).await,
+                CONSOLE => console::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
+                SCREEN => screen::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
                 VM_CONTROL => match cbor_record::decode::<ControlStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => vms.accept_control_stream(peer, greeting, send, recv).await,
                     Err(error) => malformed("migration request", error),
@@ -144,8 +144,8 @@ impl PeerRequestHandler for PeerService {
             let daemon = self.daemon()?;
             tracing::info!(%from, name = request.name, "a node asks to join");
             // A token expires by the clock of the node that made it, so clock skew does not change its lifetime.
-            let at = clock_skew::token_issuer_time(daemon, &request.secret).await;
-            join_admission::admit(daemon, at, request).await
+            let at = clock_skew::token_issuer_time(&daemon.peers, &request.secret).await;
+            join_admission::admit(&daemon.ca_key, at, request).await
         })
     }
 }

@@ -22,9 +22,15 @@ use pollux_wire::{
 use crate::{
     access::https_ca,
     backups, chaos,
-    daemon_context::DaemonContext,
+    cluster_handle::ClusterHandle,
+    daemon::Daemon,
+    local_runtime::LocalRuntime,
     nodes::ca_key_replication,
-    peers::rpc::{GuestProblems, HotplugAction, RequiredState, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
+    peers::{
+        rpc::{GuestProblems, HotplugAction, RequiredState, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
+        rpc_client::LocalRpcHandler,
+    },
+    services::LocalGuestService,
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
 };
@@ -50,7 +56,7 @@ enum RpcHandlerError {
 
 /// Handles an RPC from a peer whose certificate has `role`.
 pub(crate) async fn handle_peer_rpc(
-    daemon: &DaemonContext,
+    daemon: &Daemon,
     role: PeerMembershipRole,
     method: u16,
     body: &[u8],
@@ -65,8 +71,8 @@ pub(crate) async fn handle_peer_rpc(
         decoded.map_err(|error| RpcErrorReply { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     check_role(role, &rpc)?;
 
-    catch_up(daemon, &rpc).await?;
-    let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
+    catch_up(&daemon.cluster, &rpc).await?;
+    let response = caller::run_as(user, daemon.handle_rpc(rpc)).await;
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
 }
 
@@ -91,7 +97,7 @@ fn check_role(role: PeerMembershipRole, rpc: &RpcRequest) -> Result<(), RpcError
 }
 
 /// Waits until this node knows all that the sender of `rpc` knew, if its handler needs that.
-async fn catch_up(daemon: &DaemonContext, rpc: &RpcRequest) -> Result<(), RpcErrorReply> {
+async fn catch_up(cluster: &ClusterHandle, rpc: &RpcRequest) -> Result<(), RpcErrorReply> {
     let required = rpc.required_state();
     if required == RequiredState::Local {
         return Ok(());
@@ -100,190 +106,205 @@ async fn catch_up(daemon: &DaemonContext, rpc: &RpcRequest) -> Result<(), RpcErr
     // Half of the RPC's time is left for the work itself.
     let (timeout_ms, _) = rpc.policy();
     let deadline = Duration::from_millis(READ_TIMEOUT_MS.min(timeout_ms / 2));
-    let Err(error) = daemon.consensus.linearizable(deadline).await else { return Ok(()) };
+    let Err(error) = cluster.consensus.linearizable(deadline).await else { return Ok(()) };
     // Such a handler acts without asking the log. The others may go on, since the log refuses any change that rests on
     // an outdated state.
     if required == RequiredState::Confirmed {
-        let text = format!("{} cannot confirm the current state: {error}", daemon.identity.name());
+        let text = format!("{} cannot confirm the current state: {error}", cluster.identity.name());
         return Err(RpcErrorReply { code: rpc_error_codes::INTERNAL, text });
     }
     tracing::debug!(%error, "handling a peer's request with the local state");
     Ok(())
 }
 
-/// Handles an RPC without checking the caller.
-pub(crate) fn handle_rpc(daemon: &DaemonContext, rpc: RpcRequest) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
-    Box::pin(dispatch(daemon, rpc))
+impl LocalRpcHandler for Daemon {
+    fn handle_rpc(&self, rpc: RpcRequest) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
+        Box::pin(dispatch(self, rpc))
+    }
 }
 
-async fn dispatch(daemon: &DaemonContext, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
+async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
     let response = match rpc {
-        RpcRequest::VmStatus(vm) => json::<ask::VmStatus>(&local_vm_status(daemon, vm)),
+        RpcRequest::VmStatus(vm) => json::<ask::VmStatus>(&local_vm_status(&daemon.guests, vm)),
         RpcRequest::VmStatuses(vms) => {
-            json::<ask::VmStatuses>(&vms.into_iter().map(|vm| local_vm_status(daemon, vm)).collect())
+            json::<ask::VmStatuses>(&vms.into_iter().map(|vm| local_vm_status(&daemon.guests, vm)).collect())
         }
         RpcRequest::ConsoleLog(vm, from) => {
-            let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
+            let ConsoleLog { start, bytes } =
+                daemon.local.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
             for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
         }
         RpcRequest::RejectedRequests => {
-            let refused = daemon.endpoint.counters().refusals();
+            let refused = daemon.peers.endpoint.counters().refusals();
             json::<ask::RejectedRequests>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
         }
-        RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
-        RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
-        RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
-        RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(daemon, volume)),
-        RpcRequest::Volumes(volumes) => {
-            json::<ask::Volumes>(&volumes.into_iter().map(|id| storage::local_volume_status(daemon, id)).collect())
-        }
+        RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.local.hypervisor.blockers(&spec).await),
+        RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),
+        RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(&daemon.local).await),
+        RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(&daemon.local, volume)),
+        RpcRequest::Volumes(volumes) => json::<ask::Volumes>(
+            &volumes.into_iter().map(|id| storage::local_volume_status(&daemon.local, id)).collect(),
+        ),
         RpcRequest::AddPool(op, name, path) => {
-            json::<ask::AddPool>(&storage::add_local_pool(daemon, op, name, path).await)
+            json::<ask::AddPool>(&storage::add_local_pool(&daemon.volumes, op, name, path).await)
         }
         RpcRequest::Verify(op, volume, repair) => {
-            json::<ask::Verify>(&storage::start_local_verification(daemon, op, volume, repair))
+            json::<ask::Verify>(&storage::start_local_verification(&daemon.volumes, op, volume, repair))
         }
-        RpcRequest::Verification(op) => json::<ask::Verification>(&daemon.verifications.find(op)),
-        RpcRequest::ComparisonResults => {
-            json::<ask::ComparisonResults>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
-        }
-        RpcRequest::VmProblems => json::<ask::VmProblems>(&local_problems(daemon)),
+        RpcRequest::Verification(op) => json::<ask::Verification>(&daemon.volumes.verifications.find(op)),
+        RpcRequest::ComparisonResults => json::<ask::ComparisonResults>(
+            &daemon.local.volumes().map(NodeStorage::comparison_results).unwrap_or_default(),
+        ),
+        RpcRequest::VmProblems => json::<ask::VmProblems>(&local_problems(&daemon.guests)),
         RpcRequest::ForecastLockstep(vm, to) => {
-            json::<ask::ForecastLockstep>(&for_peer(handle_forecast(daemon, vm, to).await))
+            json::<ask::ForecastLockstep>(&for_peer(handle_forecast(&daemon.guests, vm, to).await))
         }
-        RpcRequest::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
+        RpcRequest::FailOver(vm, hard) => {
+            json::<ask::FailOver>(&for_peer(handle_failover(&daemon.local, vm, hard).await))
+        }
         RpcRequest::CheckUplinks(spec) => json::<ask::CheckUplinks>(&VmNetworkWarnings::check(&spec).await),
-        RpcRequest::VerifySecondary(vm) => json::<ask::VerifySecondary>(&for_peer(handle_compare(daemon, vm).await)),
-        RpcRequest::SendCaKey(to) => {
-            json::<ask::SendCaKey>(&for_peer(Box::pin(ca_key_replication::send_key(daemon, to)).await))
+        RpcRequest::VerifySecondary(vm) => {
+            json::<ask::VerifySecondary>(&for_peer(handle_compare(&daemon.local, vm).await))
         }
-        RpcRequest::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
+        RpcRequest::SendCaKey(to) => {
+            json::<ask::SendCaKey>(&for_peer(Box::pin(ca_key_replication::send_key(&daemon.ca_key, to)).await))
+        }
+        RpcRequest::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(&daemon.local, vm, volume).await)),
         RpcRequest::Plug(vm, device, add) => {
             let action = if add { HotplugAction::Add } else { HotplugAction::Remove };
-            json::<ask::Plug>(&hotplug::hotplug_local(daemon, vm, device, action).await)
+            json::<ask::Plug>(&hotplug::hotplug_local(&daemon.vms, vm, device, action).await)
         }
         RpcRequest::Eject(vm, iso) => {
-            json::<ask::Eject>(&hotplug::hotplug_local(daemon, vm, iso, HotplugAction::ForceEject).await)
+            json::<ask::Eject>(&hotplug::hotplug_local(&daemon.vms, vm, iso, HotplugAction::ForceEject).await)
         }
         RpcRequest::Pin(volume, replica, moment) => {
-            let volumes = for_peer(daemon.volumes().ok_or(RpcHandlerError::Starting))?;
+            let volumes = for_peer(daemon.local.volumes().ok_or(RpcHandlerError::Starting))?;
             let pinned = volumes.pin(volume, replica, moment).await;
             json::<ask::Pin>(&for_peer(pinned))
         }
-        RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
+        RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(&daemon.snapshots, taking).await),
         RpcRequest::RetainedMemory(vm) => {
-            json::<ask::RetainedMemory>(&Box::pin(retained_memory::local_status(daemon, vm)).await)
+            json::<ask::RetainedMemory>(&Box::pin(retained_memory::local_status(&daemon.vms, vm)).await)
         }
-        RpcRequest::RepositorySecrets(id) => json::<ask::RepositorySecrets>(&backups::local_secrets(daemon, id).await),
-        RpcRequest::HostSecret(id) => json::<ask::HostSecret>(&crate::host_secrets::local(daemon, id).await),
+        RpcRequest::RepositorySecrets(id) => {
+            json::<ask::RepositorySecrets>(&backups::local_secrets(&daemon.backups, id).await)
+        }
+        RpcRequest::HostSecret(id) => json::<ask::HostSecret>(&crate::host_secrets::local(&daemon.secrets, id).await),
         RpcRequest::StoreHostSecret(id, secret) => {
-            json::<ask::StoreHostSecret>(&crate::host_secrets::accept(daemon, id, secret).await)
+            json::<ask::StoreHostSecret>(&crate::host_secrets::accept(&daemon.secrets, id, secret).await)
         }
         RpcRequest::CheckRepository(id, index) => {
-            json::<ask::CheckRepository>(&Box::pin(backups::check_repository(daemon, id, index)).await)
+            json::<ask::CheckRepository>(&Box::pin(backups::check_repository(&daemon.backups, id, index)).await)
         }
         RpcRequest::InspectRepository(id, index) => {
-            json::<ask::InspectRepository>(&Box::pin(backups::inspect_repository(daemon, id, index)).await)
+            json::<ask::InspectRepository>(&Box::pin(backups::inspect_repository(&daemon.backups, id, index)).await)
         }
-        RpcRequest::BackupProgress(task) => json::<ask::BackupProgress>(&daemon.backups.progress(task)),
+        RpcRequest::BackupProgress(task) => json::<ask::BackupProgress>(&daemon.backups.node_backups.progress(task)),
         RpcRequest::ProbeGuest(vm, probe) => {
-            json::<ask::ProbeGuest>(&backups::probe_local_guest(daemon, vm, &probe).await)
+            json::<ask::ProbeGuest>(&backups::probe_local_guest(&daemon.backups, vm, &probe).await)
         }
-        RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
-        RpcRequest::CheckFault(order) => json::<ask::CheckFault>(&chaos::check_injectable(daemon, &order).await),
+        RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(&daemon.chaos, order).await),
+        RpcRequest::CheckFault(order) => json::<ask::CheckFault>(&chaos::check_injectable(&daemon.chaos, &order).await),
         RpcRequest::HttpsCaCertificate => {
-            json::<ask::HttpsCaCertificate>(&for_peer(https_ca::local_certificate(daemon)))
+            json::<ask::HttpsCaCertificate>(&for_peer(https_ca::local_certificate(&daemon.ca_key)))
         }
         RpcRequest::SignHttpsCertificate(request) => {
-            json::<ask::SignHttpsCertificate>(&for_peer(https_ca::sign_local(daemon, &request)))
+            json::<ask::SignHttpsCertificate>(&for_peer(https_ca::sign_local(&daemon.ca_key, &request)))
         }
-        RpcRequest::HttpsAddress => json::<ask::HttpsAddress>(&daemon.port.lock()),
-        RpcRequest::Usage => json::<ask::Usage>(&daemon.usage_history.lock().latest()),
-        RpcRequest::MeanCpuUsage => json::<ask::MeanCpuUsage>(&daemon.usage_history.lock().mean_cpu()),
+        RpcRequest::HttpsAddress => json::<ask::HttpsAddress>(&daemon.access.https_address.lock()),
+        RpcRequest::Usage => json::<ask::Usage>(&daemon.monitoring.usage_history.lock().latest()),
+        RpcRequest::MeanCpuUsage => json::<ask::MeanCpuUsage>(&daemon.monitoring.usage_history.lock().mean_cpu()),
         RpcRequest::CheckAddress(address) => {
             json::<ask::CheckAddress>(&for_peer(crate::nodes::links::check_local_address(address)))
         }
-        RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.usage_history.lock().series(vm)),
+        RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.monitoring.usage_history.lock().series(vm)),
         RpcRequest::StoreCaKey(key) => {
-            json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(daemon, &key).await))
+            json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(&daemon.ca_key, &key).await))
         }
     };
     response.map(Bytes::from)
 }
 
 /// The live status of a VM on this node, which the log does not have.
-fn local_vm_status(daemon: &DaemonContext, vm: VmId) -> VmRuntimeStatus {
-    let status = daemon.vms().and_then(|vms| vms.status(vm));
+fn local_vm_status(service: &LocalGuestService, vm: VmId) -> VmRuntimeStatus {
+    let status = service.local.vms().and_then(|vms| vms.status(vm));
     let progress = status.as_ref().and_then(|status| status.progress);
-    let trouble = disk_errors(daemon, vm);
-    let addresses = daemon.vms().and_then(|vms| vms.addresses(vm));
+    let trouble = disk_errors(service, vm);
+    let addresses = service.local.vms().and_then(|vms| vms.addresses(vm));
     // A lockstep guest that has lost its secondary releases no output until the log ends the pair (safety rule 10).
-    let output_held = is_output_held(daemon, vm);
+    let output_held = is_output_held(&service.local, vm);
     VmRuntimeStatus {
         output_held,
         runtime: Some(views::runtime(status.as_ref(), trouble.is_some())),
         progress: progress.map(|(progress, since)| views::progress_view(&progress, since)),
         trouble: trouble.or_else(|| output_held.then(|| OUTPUT_HELD.to_owned())),
-        unsaved: save_error(daemon, vm),
-        cut_off: nic_errors(daemon, vm),
+        unsaved: save_error(service, vm),
+        cut_off: nic_errors(service, vm),
         more_addresses: addresses.as_ref().map_or(0, |all| all.len().saturating_sub(ADDRESSES_MAX) as u64),
         addresses: addresses.map(|all| all.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect()),
-        agent_silent_since: daemon.vms().and_then(|vms| vms.agent_unresponsive_since(vm)),
-        comparison: daemon.vms().and_then(|vms| vms.comparison(vm)).map(|compared| views::comparison_view(&compared)),
-        cost: daemon.vms().and_then(|vms| vms.cost(vm)).map(|cost| views::cost_view(&cost)),
+        agent_silent_since: service.local.vms().and_then(|vms| vms.agent_unresponsive_since(vm)),
+        comparison: service
+            .local
+            .vms()
+            .and_then(|vms| vms.comparison(vm))
+            .map(|compared| views::comparison_view(&compared)),
+        cost: service.local.vms().and_then(|vms| vms.cost(vm)).map(|cost| views::cost_view(&cost)),
     }
 }
 
 /// This node's part of the cluster's problems: those of its guests, its failed links, and its clock to detect skew.
-fn local_problems(daemon: &DaemonContext) -> GuestProblems {
-    let state = daemon.applied();
-    let each = |reason: fn(&DaemonContext, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
-        state.vms_involving(daemon.identity.node()).filter_map(|vm| Some((vm.id, reason(daemon, vm.id)?))).collect()
+fn local_problems(service: &LocalGuestService) -> GuestProblems {
+    let state = service.cluster.applied();
+    let each = |reason: fn(&LocalGuestService, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
+        state
+            .vms_involving(service.cluster.identity.node())
+            .filter_map(|vm| Some((vm.id, reason(service, vm.id)?)))
+            .collect()
     };
     GuestProblems {
         waits: each(disk_errors),
         unsaved: each(save_error),
         cut_off: each(nic_errors),
         stalled: each(stall_reason),
-        clock: Some(daemon.wall.now()),
-        failed_links: daemon.endpoint.failed_links(),
+        clock: Some(service.cluster.wall.now()),
+        failed_links: service.peers.endpoint.failed_links(),
     }
 }
 
-fn is_output_held(daemon: &DaemonContext, vm: VmId) -> bool {
-    let status = daemon.vms().and_then(|vms| vms.status(vm));
+fn is_output_held(local: &LocalRuntime, vm: VmId) -> bool {
+    let status = local.vms().and_then(|vms| vms.status(vm));
     status.is_some_and(|status| status.activity == pollux_vm::VmRoleActivityKind::OutputHeld)
 }
 
 /// How lockstep stalls a local guest, if it does.
-fn stall_reason(daemon: &DaemonContext, vm: VmId) -> Option<String> {
-    if is_output_held(daemon, vm) {
+fn stall_reason(service: &LocalGuestService, vm: VmId) -> Option<String> {
+    if is_output_held(&service.local, vm) {
         return Some(OUTPUT_HELD.to_owned());
     }
-    let cost = daemon.vms()?.cost(vm).filter(|cost| cost.stalls_repeatedly)?;
+    let cost = service.local.vms()?.cost(vm).filter(|cost| cost.stalls_repeatedly)?;
     Some(format!("it stalls repeatedly, for up to {} ms", cost.stall_ms_max))
 }
 
 /// Why NICs of a local guest are disconnected, if any are.
-fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
-    let disconnected = daemon.vms()?.disconnected_nics(vm).into_iter();
+fn nic_errors(service: &LocalGuestService, vm: VmId) -> Option<String> {
+    let disconnected = service.local.vms()?.disconnected_nics(vm).into_iter();
     let reasons: Vec<String> = disconnected.map(|(mac, reason)| format!("{mac}: {reason}")).collect();
     if !reasons.is_empty() {
         return Some(reasons.join("; "));
     }
 
     // A NIC that is on its bridge may still not reach beyond this host.
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let vm = state.vms.get(&vm)?;
     // This host's uplinks matter only to the guests that run here, not to a standby.
-    if vm.phase.owner()?.node != daemon.identity.node() {
+    if vm.phase.owner()?.node != service.cluster.identity.node() {
         return None;
     }
     for nic in vm.spec.connected_nics() {
-        if daemon.uplinks.lock().is_down(&nic.bridge) {
+        if service.uplinks.tracker.lock().is_down(&nic.bridge) {
             return Some(format!("{}: its bridge {} has lost its uplink", nic.mac, nic.bridge));
         }
-        if let Some(reason) = daemon.nics_without_vlans.lock().get(&nic.mac) {
+        if let Some(reason) = service.uplinks.nics_without_vlans.lock().get(&nic.mac) {
             return Some(format!("{}: {reason}", nic.mac));
         }
     }
@@ -291,53 +312,58 @@ fn nic_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
 }
 
 /// Why a local guest's firmware variables cannot be saved, if so.
-fn save_error(daemon: &DaemonContext, vm: VmId) -> Option<String> {
-    let (volume, reason) = daemon.vms()?.unsaved_firmware(vm)?;
-    Some(describe_volume_error(daemon, volume, &reason))
+fn save_error(service: &LocalGuestService, vm: VmId) -> Option<String> {
+    let (volume, reason) = service.local.vms()?.unsaved_firmware(vm)?;
+    Some(describe_volume_error(&service.cluster, volume, &reason))
 }
 
 /// Formats a volume error with names instead of IDs.
-fn describe_volume_error(daemon: &DaemonContext, id: VolumeId, reason: &str) -> String {
-    let state = daemon.applied();
+fn describe_volume_error(cluster: &ClusterHandle, id: VolumeId, reason: &str) -> String {
+    let state = cluster.applied();
     let volume = state.volumes.get(&id).map_or_else(|| id.to_string(), |volume| format!("volume {}", volume.name));
     format!("{volume}: {}", state.resolve_ids(reason))
 }
 
 /// The disk errors that have paused a local guest, if any.
-pub(crate) fn disk_errors(daemon: &DaemonContext, vm: VmId) -> Option<String> {
-    let stalled = daemon.vms()?.stalled_volumes(vm);
-    let troubles = stalled.into_iter().map(|(volume, reason)| describe_volume_error(daemon, volume, &reason));
+pub(crate) fn disk_errors(service: &LocalGuestService, vm: VmId) -> Option<String> {
+    let stalled = service.local.vms()?.stalled_volumes(vm);
+    let troubles = stalled.into_iter().map(|(volume, reason)| describe_volume_error(&service.cluster, volume, &reason));
     troubles.reduce(|all, one| format!("{all}; {one}"))
 }
 
 /// Samples a local guest's writes and the link to `to`, for a migration forecast.
 async fn handle_sample(
-    daemon: &DaemonContext,
+    service: &LocalGuestService,
     vm: VmId,
     to: NodeId,
 ) -> Result<MigrationForecastSample, RpcHandlerError> {
-    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.sample(vm, &peer_address(daemon, to)?).await?)
+    Ok(service.local.vms().ok_or(RpcHandlerError::Starting)?.sample(vm, &peer_address(&service.cluster, to)?).await?)
 }
 
 /// Estimates the lockstep overhead of a local VM with `to` as its secondary.
-async fn handle_forecast(daemon: &DaemonContext, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
-    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
+async fn handle_forecast(service: &LocalGuestService, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
+    Ok(service
+        .local
+        .vms()
+        .ok_or(RpcHandlerError::Starting)?
+        .forecast_lockstep(vm, &peer_address(&service.cluster, to)?)
+        .await?)
 }
 
-async fn handle_failover(daemon: &DaemonContext, vm: VmId, hard: bool) -> Result<(), RpcHandlerError> {
-    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.fail_over(vm, hard).await?)
+async fn handle_failover(local: &LocalRuntime, vm: VmId, hard: bool) -> Result<(), RpcHandlerError> {
+    Ok(local.vms().ok_or(RpcHandlerError::Starting)?.fail_over(vm, hard).await?)
 }
 
-async fn handle_grow(daemon: &DaemonContext, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
-    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.grow_disk(vm, volume).await?)
+async fn handle_grow(local: &LocalRuntime, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
+    Ok(local.vms().ok_or(RpcHandlerError::Starting)?.grow_disk(vm, volume).await?)
 }
 
-async fn handle_compare(daemon: &DaemonContext, vm: VmId) -> Result<(), RpcHandlerError> {
-    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.compare(vm).await?)
+async fn handle_compare(local: &LocalRuntime, vm: VmId) -> Result<(), RpcHandlerError> {
+    Ok(local.vms().ok_or(RpcHandlerError::Starting)?.compare(vm).await?)
 }
 
-fn peer_address(daemon: &DaemonContext, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {
-    let address = daemon.applied().nodes.get(&node).map(|node| node.address);
+fn peer_address(cluster: &ClusterHandle, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {
+    let address = cluster.applied().nodes.get(&node).map(|node| node.address);
     Ok(PeerAddress { node, address: address.ok_or(RpcHandlerError::UnknownNode(node))? })
 }
 

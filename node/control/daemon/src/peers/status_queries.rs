@@ -12,11 +12,10 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::DownNodes,
-    daemon_context::DaemonContext,
+    cluster_handle::DownNodes,
     peers::{
         rpc::{LiveVolumeStatus, RpcMethod, VmRuntimeStatus, ask},
-        rpc_client::query,
+        rpc_client::PeerClient,
     },
 };
 
@@ -35,8 +34,8 @@ impl StatusQuery<VmId> {
     }
 
     /// The responses. VMs whose owner does not respond are missing.
-    pub(crate) async fn send(self, daemon: &DaemonContext) -> BTreeMap<VmId, VmRuntimeStatus> {
-        self.send_as(daemon, ask::VmStatus, ask::VmStatuses).await.into_iter().collect()
+    pub(crate) async fn send(self, peers: &PeerClient) -> BTreeMap<VmId, VmRuntimeStatus> {
+        self.send_as(peers, ask::VmStatus, ask::VmStatuses).await.into_iter().collect()
     }
 }
 
@@ -53,8 +52,8 @@ impl StatusQuery<VolumeId> {
     }
 
     /// The responses for the volumes that are in use.
-    pub(crate) async fn send(self, daemon: &DaemonContext) -> BTreeMap<VolumeId, LiveVolumeStatus> {
-        let responses = self.send_as(daemon, ask::Volume, ask::Volumes).await;
+    pub(crate) async fn send(self, peers: &PeerClient) -> BTreeMap<VolumeId, LiveVolumeStatus> {
+        let responses = self.send_as(peers, ask::Volume, ask::Volumes).await;
         responses.into_iter().filter_map(|(id, status)| Some((id, status?))).collect()
     }
 }
@@ -72,19 +71,19 @@ impl<Id: Copy> StatusQuery<Id> {
     /// objects of a node that does not respond are missing from the result.
     async fn send_as<One: RpcMethod, Many: RpcMethod<Response = Vec<One::Response>>>(
         self,
-        daemon: &DaemonContext,
+        peers: &PeerClient,
         one: fn(Id) -> One,
         many: fn(Vec<Id>) -> Many,
     ) -> Vec<(Id, One::Response)> {
         // Older nodes understand only the request for one object.
-        let size = if daemon.applied().level >= STATUS_BATCHES_SINCE { BATCH_MAX } else { 1 };
+        let size = if peers.cluster.applied().level >= STATUS_BATCHES_SINCE { BATCH_MAX } else { 1 };
         let mut queries = Vec::new();
         for (node, ids) in self.by_node {
             for batch in ids.chunks(size).map(<[Id]>::to_vec).collect::<Vec<_>>() {
                 queries.push(async move {
                     let responses = match batch[..] {
-                        [id] => Vec::from_iter(query(daemon, node, one(id)).await),
-                        _ => query(daemon, node, many(batch.clone())).await.unwrap_or_default(),
+                        [id] => Vec::from_iter(peers.query(node, one(id)).await),
+                        _ => peers.query(node, many(batch.clone())).await.unwrap_or_default(),
                     };
                     batch.into_iter().zip(responses)
                 });

@@ -15,7 +15,7 @@ use std::{
 use pollux_agent::TimedGuestPauseGuard;
 use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
 use pollux_disk::{DiskOp, perform};
-use pollux_http::caller::with_caller;
+use pollux_http::caller::inherit_caller;
 use pollux_pools::{HeldIdleVolume, NodeStorage};
 use pollux_state::{
     ApplyOutcome, ClusterState, VolumeCommand,
@@ -27,12 +27,13 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use crate::{
-    api_helpers::{hold_error, propose, starting_error},
-    daemon_context::DaemonContext,
+    api_errors::{hold_error, starting_error},
+    cluster_handle::ClusterHandle,
     peers::{
         rpc::{SnapshotOutcome, SnapshotVolumesRpcRequest, ask},
-        rpc_client,
+        rpc_client::PeerClient,
     },
+    services::SnapshotService,
     storage::discard_volumes,
 };
 
@@ -51,24 +52,21 @@ type SnapshotSources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
 /// Snapshots volumes that this node writes to, or unused ones. Continues if the caller goes away, because held volumes
 /// must be released.
 pub(crate) async fn take(
-    daemon: &DaemonContext,
+    service: &SnapshotService,
     request: SnapshotVolumesRpcRequest,
 ) -> Result<SnapshotOutcome, ApiError> {
-    let volumes = daemon.volumes().ok_or_else(starting_error)?;
-    let here = daemon.weak_self.upgrade().ok_or_else(starting_error)?;
-    let taken = volumes.run_detached(with_caller(Box::pin(take_local(here, request)))).await;
+    let volumes = service.local.volumes().ok_or_else(starting_error)?;
+    let here = service.clone();
+    let taken = volumes.run_detached(inherit_caller(Box::pin(take_local(here, request)))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
 /// Snapshots all requested volumes at one moment. Each snapshot is a new volume, which the replicas' nodes clone
 /// locally. After a failure, none is kept.
-async fn take_local(
-    daemon: Arc<DaemonContext>,
-    request: SnapshotVolumesRpcRequest,
-) -> Result<SnapshotOutcome, ApiError> {
-    let daemon = &*daemon;
-    let vms = daemon.vms().ok_or_else(starting_error)?;
-    let volumes = daemon.volumes().ok_or_else(starting_error)?;
+async fn take_local(service: SnapshotService, request: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError> {
+    let service = &service;
+    let vms = service.local.vms().ok_or_else(starting_error)?;
+    let volumes = service.local.volumes().ok_or_else(starting_error)?;
 
     // No volume may change while its content is fixed: pause the guest, or else hold the volumes.
     let mut pause = None;
@@ -87,25 +85,26 @@ async fn take_local(
     let mut taken = SnapshotOutcome::default();
     let generations: Vec<Generation> = held.iter().map(HeldIdleVolume::generation).collect();
     let steps = async {
-        let state = daemon.applied();
-        let moment = daemon.wall.now();
+        let state = service.cluster.applied();
+        let moment = service.cluster.wall.now();
         let mut sources = sources(&state, volumes, &request, &generations)?;
         let cloned = if state.level >= BACKGROUND_CLONES_SINCE {
             // Pins preserve the content, so the guest can resume before anything is cloned.
-            pin(daemon, &state, &mut sources, moment).await?;
+            pin(&service.peers, &state, &mut sources, moment).await?;
             resume(pause.take(), &mut taken).await?;
-            propose_snapshots(daemon, &request, sources, moment, &mut made).await?;
-            wait_cloned(daemon, &made).await
+            propose_snapshots(&service.cluster, &request, sources, moment, &mut made).await?;
+            wait_cloned(&service.cluster, &made).await
         } else {
             // Older nodes cannot pin a replica's content, so the guest stays paused until the clones are made.
-            propose_snapshots(daemon, &request, sources, moment, &mut made).await?;
-            let cloned = tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), wait_cloned(daemon, &made)).await;
+            propose_snapshots(&service.cluster, &request, sources, moment, &mut made).await?;
+            let cloned =
+                tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), wait_cloned(&service.cluster, &made)).await;
             // Only clones that were seen during the pause were made in time.
-            let cloned = cloned.unwrap_or_else(|_| daemon.applied());
+            let cloned = cloned.unwrap_or_else(|_| service.cluster.applied());
             resume(pause.take(), &mut taken).await?;
             cloned
         };
-        confirm_clones(daemon, &cloned, &made).await
+        confirm_clones(&service.cluster, &cloned, &made).await
     };
 
     // Whatever the result, the guest resumes and the volumes are released.
@@ -113,7 +112,7 @@ async fn take_local(
     drop(pause);
     release(held).await;
     if kept.is_err() {
-        discard_volumes(daemon, &made).await;
+        discard_volumes(&service.cluster, &made).await;
     }
     Ok(SnapshotOutcome { index: kept?, ..taken })
 }
@@ -204,7 +203,7 @@ fn sources(
 /// Has the nodes pin all sources. Those that fail are left out, as long as each volume keeps one.
 /// A pin preserves a replica's present content until it is cloned, so the guest can write again at once.
 async fn pin(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     sources: &mut SnapshotSources,
     moment: u64,
@@ -215,7 +214,7 @@ async fn pin(
     let requests = all.into_iter().map(|(id, replica)| async move {
         let volume = state.volumes.get(&id)?;
         let node = state.node_of_replica(volume, replica)?;
-        let reason = match rpc_client::query(daemon, node, ask::Pin(id, replica, moment)).await {
+        let reason = match peers.query(node, ask::Pin(id, replica, moment)).await {
             Some(Ok(_)) => return None,
             Some(Err(error)) => error.0,
             None => "its node does not respond".to_owned(),
@@ -237,7 +236,7 @@ async fn pin(
 
 /// Commits the snapshots and adds them to `made`.
 async fn propose_snapshots(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     request: &SnapshotVolumesRpcRequest,
     sources: SnapshotSources,
     moment: u64,
@@ -247,7 +246,7 @@ async fn propose_snapshots(
         // The log refuses it unless the volume still has the generation `expect`: another writer may have changed the
         // data.
         let command = VolumeCommand::Snapshot { volume, expect, label: request.label.clone(), sources, moment };
-        let (outcome, _) = propose(daemon, daemon.minter().next_id(), command.into()).await?;
+        let (outcome, _) = cluster.propose_for_index(command.into()).await?;
         let ApplyOutcome::VolumeCreated(snapshot) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a snapshot: {outcome:?}")));
         };
@@ -257,26 +256,26 @@ async fn propose_snapshots(
 }
 
 /// [`wait_settled`], but only for the time that a clone with reflinks may take. Returns the state then.
-pub(crate) async fn wait_cloned(daemon: &DaemonContext, volumes: &[VolumeId]) -> Arc<ClusterState> {
+pub(crate) async fn wait_cloned(cluster: &ClusterHandle, volumes: &[VolumeId]) -> Arc<ClusterState> {
     // The caller checks the state.
-    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), wait_settled(daemon, volumes)).await;
-    daemon.applied()
+    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), wait_settled(cluster, volumes)).await;
+    cluster.applied()
 }
 
 /// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down.
-pub(crate) async fn wait_settled(daemon: &DaemonContext, volumes: &[VolumeId]) {
+pub(crate) async fn wait_settled(cluster: &ClusterHandle, volumes: &[VolumeId]) {
     let is_settled = |state: &ClusterState| {
         let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
         let mut pending = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         pending.all(|(_, replica)| replica.failed.is_some() || is_down(replica.pool))
     };
     // It fails only if the daemon is stopping.
-    let _ = daemon.consensus.watch().wait_for(|view| is_settled(&view.state)).await;
+    let _ = cluster.consensus.watch().wait_for(|view| is_settled(&view.state)).await;
 }
 
 /// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
 /// `made` has the new snapshots, whose replicas are the clones. A snapshot is usable only after this confirmation.
-async fn confirm_clones(daemon: &DaemonContext, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
+async fn confirm_clones(cluster: &ClusterHandle, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
     let mut index = 0;
     for id in made {
         let deleted = || ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile");
@@ -291,7 +290,7 @@ async fn confirm_clones(daemon: &DaemonContext, state: &ClusterState, made: &[Vo
         }
 
         let command = VolumeCommand::KeepSnapshot { volume: *id, made };
-        (_, index) = propose(daemon, daemon.minter().next_id(), command.into()).await?;
+        (_, index) = cluster.propose_for_index(command.into()).await?;
     }
     Ok(index)
 }

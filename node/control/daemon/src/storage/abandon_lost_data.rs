@@ -16,10 +16,7 @@ use super::{
     nvram::{FIRMWARE, NvramKind, PlannedNvramVolume, TPM},
     views,
 };
-use crate::{
-    api_helpers::{DownNodes, dry_run_commands},
-    daemon_context::DaemonContext,
-};
+use crate::cluster_handle::{ClusterHandle, DownNodes};
 
 /// The steps that abandon a node's data, and their effects.
 #[derive(Debug, Default)]
@@ -78,7 +75,7 @@ pub(crate) fn only_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item 
 /// # Errors
 /// A step would be rejected, or another replica may be recoverable.
 pub(crate) fn plan_data_loss(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     state: ClusterState,
     node: NodeId,
     operator: &str,
@@ -100,7 +97,7 @@ pub(crate) fn plan_data_loss(
     let mut lost: Vec<(bool, bool, bool, VolumeId)> = only_on(&state, node).map(order).collect();
     lost.sort_unstable();
 
-    let mut planner = AbandonLostDataPlanner { daemon, node, operator, down, state, plan: DataLossPlan::default() };
+    let mut planner = AbandonLostDataPlanner { cluster, node, operator, down, state, plan: DataLossPlan::default() };
     for (.., id) in lost {
         planner.abandon_volume(id)?;
     }
@@ -109,7 +106,7 @@ pub(crate) fn plan_data_loss(
 
 /// Builds a plan by trying each step on a copy of the state.
 struct AbandonLostDataPlanner<'a> {
-    daemon: &'a DaemonContext,
+    cluster: &'a ClusterHandle,
     /// The lost node.
     node: NodeId,
     operator: &'a str,
@@ -122,7 +119,7 @@ struct AbandonLostDataPlanner<'a> {
 impl AbandonLostDataPlanner<'_> {
     fn step(&mut self, command: impl Into<Command>) -> Result<(), ApiError> {
         let command = command.into();
-        self.state = dry_run_commands(self.daemon, &self.state, [&command])?;
+        self.state = self.cluster.dry_run(&self.state, [&command])?;
         self.plan.steps.push(DataLossStep::Propose(Box::new(command)));
         Ok(())
     }
@@ -131,12 +128,12 @@ impl AbandonLostDataPlanner<'_> {
     fn replace_nvram(&mut self, vm: &Vm, kind: NvramKind, lost: VolumeId) -> Result<(), ApiError> {
         let volume = PlannedNvramVolume::replacement(kind, &self.state, &vm.spec, self.down)?;
         // Both steps run on a copy of the state. The real volume's ID is known only once the plan is carried out.
-        let tried = dry_run_commands(self.daemon, &self.state, [&volume.create()])?;
+        let tried = self.cluster.dry_run(&self.state, [&volume.create()])?;
         let created = volume.disk_in(&tried).into_iter().collect();
 
         let disks = vm.spec.disks.iter().filter(|disk| disk.volume != lost).cloned().collect();
         let replacement = LostNvramReplacement { volume, vm: vm.id, disks };
-        self.state = dry_run_commands(self.daemon, &tried, [&replacement.command(created)])?;
+        self.state = self.cluster.dry_run(&tried, [&replacement.command(created)])?;
         self.plan.steps.push(DataLossStep::ReplaceNvram(replacement));
 
         let renewed = if kind == FIRMWARE { &mut self.plan.new_firmware } else { &mut self.plan.new_tpm };

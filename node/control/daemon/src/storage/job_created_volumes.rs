@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use pollux_api::ErrorKind;
 use pollux_state::{ClusterState, id::VolumeId, volume::Volume};
 
-use crate::{api_helpers::propose, daemon_context::DaemonContext, deletion::Deletion};
+use crate::{cluster_handle::ClusterHandle, deletion::Deletion};
 
 /// Attempts to delete such a volume.
 const DELETE_ATTEMPTS: u32 = 10;
@@ -14,8 +14,8 @@ const DELETE_ATTEMPTS: u32 = 10;
 const RETRY_MS: u64 = 200;
 
 /// Waits up to `ms_max` milliseconds until all replicas exist or one has failed. Returns the state at that point.
-pub(crate) async fn wait_created(daemon: &DaemonContext, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {
-    let mut applied = daemon.consensus.watch();
+pub(crate) async fn wait_created(cluster: &ClusterHandle, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {
+    let mut applied = cluster.consensus.watch();
     let is_settled = |state: &ClusterState| {
         let pending = || volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         pending().next().is_none() || pending().any(|(_, replica)| replica.failed.is_some())
@@ -23,20 +23,20 @@ pub(crate) async fn wait_created(daemon: &DaemonContext, volumes: &[VolumeId], m
     let settled = applied.wait_for(|view| is_settled(&view.state));
     // The caller checks the state.
     let _ = tokio::time::timeout(Duration::from_millis(ms_max), settled).await;
-    daemon.applied()
+    cluster.applied()
 }
 
 /// Deletes the volumes of a failed job, whoever has used them since, unless they are attached to a VM. Returns those
 /// that could not be deleted.
-pub(crate) async fn discard_volumes(daemon: &DaemonContext, volumes: &[VolumeId]) -> Vec<VolumeId> {
-    delete_volumes(daemon, volumes, Deletion::Permanent).await
+pub(crate) async fn discard_volumes(cluster: &ClusterHandle, volumes: &[VolumeId]) -> Vec<VolumeId> {
+    delete_volumes(cluster, volumes, Deletion::Permanent).await
 }
 
 /// Like [`discard_volumes`], but `deletion` may move them to the recycle bin.
-pub(crate) async fn delete_volumes(daemon: &DaemonContext, volumes: &[VolumeId], deletion: Deletion) -> Vec<VolumeId> {
+pub(crate) async fn delete_volumes(cluster: &ClusterHandle, volumes: &[VolumeId], deletion: Deletion) -> Vec<VolumeId> {
     let mut left = Vec::new();
     for volume in volumes {
-        if !delete(daemon, *volume, deletion).await {
+        if !delete(cluster, *volume, deletion).await {
             left.push(*volume);
         }
     }
@@ -44,9 +44,9 @@ pub(crate) async fn delete_volumes(daemon: &DaemonContext, volumes: &[VolumeId],
 }
 
 /// Deletes a volume unless a VM has it attached. Returns false if it should have been deleted, and is still there.
-async fn delete(daemon: &DaemonContext, volume: VolumeId, deletion: Deletion) -> bool {
+async fn delete(cluster: &ClusterHandle, volume: VolumeId, deletion: Deletion) -> bool {
     for retries in (0..DELETE_ATTEMPTS).rev() {
-        let state = daemon.applied();
+        let state = cluster.applied();
         let known = state.volumes.get(&volume);
         // A VM has it, so it is no leftover, and may hold the guest's data.
         if known.is_some_and(|known| known.user.is_some()) {
@@ -55,7 +55,7 @@ async fn delete(daemon: &DaemonContext, volume: VolumeId, deletion: Deletion) ->
 
         // This node may not have applied its creation yet.
         let expect = known.map(|known| known.generation).unwrap_or_default();
-        match propose(daemon, daemon.minter().next_id(), deletion.of_volume(volume, expect)).await {
+        match cluster.propose_for_index(deletion.of_volume(volume, expect)).await {
             Ok(_) => return true,
             Err(error) if error.kind == ErrorKind::NotFound => return true,
             // The release of the volume has changed its generation, which this node may not have applied yet.

@@ -6,13 +6,13 @@ use pollux_state::id::VolumeId;
 use pollux_volume::VolumeStatus;
 
 use crate::{
-    daemon_context::DaemonContext,
+    local_runtime::LocalRuntime,
     peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 
 /// The state of a volume that this node uses.
-pub(crate) fn local_volume_status(daemon: &DaemonContext, volume: VolumeId) -> Option<LiveVolumeStatus> {
-    daemon.volumes()?.status(volume).map(LiveVolumeStatus::from)
+pub(crate) fn local_volume_status(local: &LocalRuntime, volume: VolumeId) -> Option<LiveVolumeStatus> {
+    local.volumes()?.status(volume).map(LiveVolumeStatus::from)
 }
 
 /// Bytes copied to these replicas, and bytes left to copy.

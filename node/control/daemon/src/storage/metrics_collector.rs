@@ -8,18 +8,18 @@ use pollux_state::ClusterState;
 
 use super::{local_usage, local_volume_status, views};
 use crate::{
-    api_helpers::DownNodes,
-    daemon_context::DaemonContext,
+    cluster_handle::DownNodes,
+    local_runtime::LocalRuntime,
     metrics::{HEALTHS, MetricsSample, PoolMetricsSample, VolumeMetricsSample},
 };
 
 /// Adds the space of this node's pools, the state of the volumes that it uses, and the health of all volumes in the
 /// cluster.
-pub(crate) async fn collect_metrics(daemon: &DaemonContext, state: &ClusterState, sample: &mut MetricsSample) {
+pub(crate) async fn collect_metrics(local: &LocalRuntime, state: &ClusterState, sample: &mut MetricsSample) {
     let compared: BTreeMap<_, _> =
-        daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default().into_iter().collect();
+        local.volumes().map(NodeStorage::comparison_results).unwrap_or_default().into_iter().collect();
     for volume in state.volumes.values() {
-        let live = local_volume_status(daemon, volume.id);
+        let live = local_volume_status(local, volume.id);
         let view = views::volume(state, volume, &DownNodes::new(), live.as_ref());
         if let Some(label) = health_label(view.health) {
             *sample.healths.entry(label).or_default() += 1;
@@ -30,7 +30,7 @@ pub(crate) async fn collect_metrics(daemon: &DaemonContext, state: &ClusterState
         }
     }
 
-    for usage in local_usage(daemon).await {
+    for usage in local_usage(local).await {
         if let Some(pool) = state.pools.get(&usage.pool) {
             sample.pools.push(PoolMetricsSample { name: pool.name.clone(), space: usage.space.ok() });
         }

@@ -14,7 +14,7 @@ use pollux_state::{
 };
 
 use super::usage_on;
-use crate::daemon_context::DaemonContext;
+use crate::peers::rpc_client::PeerClient;
 
 /// The reason why no pool of the target node can be chosen.
 #[derive(Debug, thiserror::Error)]
@@ -58,19 +58,19 @@ enum VolumeMigrationAction {
 
 /// Plans the storage part of migrating `vm` to `to`. Pools are queried for space only if something must be copied.
 pub(crate) async fn plan(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     vm: &Vm,
     to: NodeId,
     options: &StorageMigrationOptions,
 ) -> StorageMigrationPlan {
-    plan_volumes(daemon, state, volumes(state, vm).collect(), vm.location(), to, options).await
+    plan_volumes(peers, state, volumes(state, vm).collect(), vm.location(), to, options).await
 }
 
 /// Plans the storage migrations that let `to` replace `from` as the secondary of `vm`. Volumes with a replica on `to`
 /// need none.
 pub(crate) async fn plan_for_secondary(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     vm: &Vm,
     from: NodeId,
@@ -79,7 +79,7 @@ pub(crate) async fn plan_for_secondary(
     let is_missing = |volume: &&Volume| volume.replicas.keys().all(|id| state.node_of_replica(volume, *id) != Some(to));
     let missing = volumes(state, vm).filter(is_missing).collect();
     let options = StorageMigrationOptions { is_automatic: true, ..StorageMigrationOptions::default() };
-    plan_volumes(daemon, state, missing, from, to, &options).await
+    plan_volumes(peers, state, missing, from, to, &options).await
 }
 
 fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
@@ -89,7 +89,7 @@ fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a 
 /// Decides for each volume if it is copied to `to`, is there already or stays remote, and checks the space for the
 /// copies. Obstacles are collected as blockers, so that the user sees them all.
 async fn plan_volumes(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     volumes: Vec<&Volume>,
     source: NodeId,
@@ -114,7 +114,7 @@ async fn plan_volumes(
     }
 
     if !plan.migrations.is_empty() {
-        let usage = usage(daemon, state, to, &plan.migrations).await;
+        let usage = usage(peers, state, to, &plan.migrations).await;
         plan.check_space(state, &usage, options.is_automatic);
     }
     plan
@@ -122,7 +122,7 @@ async fn plan_volumes(
 
 /// The space of the pools on the target, and on the nodes with the replicas that would be read.
 async fn usage(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     to: NodeId,
     migrations: &[VolumeMigratingWithVm],
@@ -134,7 +134,7 @@ async fn usage(
     // The space that a volume's authority occupies is the estimate for its copy, so that node is asked too.
     let sources = to_copy.chain(being_copied).filter_map(|volume| state.node_of_replica(volume, volume.authority));
     let nodes = sources.chain([to]).collect();
-    usage_on(daemon, &nodes).await
+    usage_on(peers, &nodes).await
 }
 
 /// The replicas in `pool` that are still being filled, each with its volume.

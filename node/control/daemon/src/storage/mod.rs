@@ -18,6 +18,7 @@ mod scrub_results;
 pub(crate) mod transfers;
 mod verify;
 pub(crate) mod views;
+mod volume_settings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,29 +26,21 @@ use std::{
 };
 
 use pollux_api::{
-    AddPool, AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ExportVolume, GrowVolume,
-    ImportExportJobView, ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView,
-    ReserveUploadRequest, UploadedFileView, VerificationView, VerifyVolume, VolumeView,
+    AddPool, AddReplica, ApiError, CreateVolume, DeleteVolume, ErrorCode, GrowVolume, MoveVolume, PoolView,
+    ProgressView, VolumeView,
 };
-use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::{Generation, NodeId, OpId, PoolId, ReplicaId, VolumeId},
-    vm::HotpluggableDevice,
     volume::{Pool, StorageMigrationStage, Volume},
 };
 
-use self::transfers::TransferRequest;
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, down_nodes, wait_applied},
+    cluster_handle::DownNodes,
     deletion::Deletion,
-    name_lookup::{find_node, find_vm, not_found},
-    peers::{
-        rpc::{HotplugAction, ask},
-        rpc_client,
-        status_queries::StatusQuery,
-    },
-    vms::hotplug,
+    name_lookup::{find_node, not_found},
+    peers::{rpc::ask, status_queries::StatusQuery},
+    services::VolumeService,
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
@@ -62,11 +55,11 @@ pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
-impl Storage for DaemonApiService {
-    async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
-        let state = self.applied();
+impl VolumeService {
+    pub(crate) async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
+        let state = self.cluster.applied();
         let nodes: BTreeSet<NodeId> = state.pools.values().map(|pool| pool.node).collect();
-        let queries = nodes.iter().map(|node| rpc_client::query(&self.0, *node, ask::Pools));
+        let queries = nodes.iter().map(|node| self.peers.query(*node, ask::Pools));
         let replies = futures::future::join_all(queries).await;
         let reports: BTreeMap<NodeId, _> = nodes.iter().copied().zip(replies).collect();
 
@@ -79,65 +72,64 @@ impl Storage for DaemonApiService {
         Ok(views)
     }
 
-    async fn add_pool(&self, request: AddPool) -> Result<PoolView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn add_pool(&self, request: AddPool) -> Result<PoolView, ApiError> {
+        let state = self.cluster.current_state().await;
         let node = match &request.node {
             Some(name) => find_node(&state, name)?.id,
-            None => self.0.identity.node(),
+            None => self.cluster.identity.node(),
         };
         let place = format!("{}:{}", state.node_name(node), request.name);
 
-        let added = rpc_client::add_pool(&self.0, node, request.name, request.path).await;
+        let added = self.peers.add_pool(node, request.name, request.path).await;
         let (id, index) = added.map_err(|error| error.pool(&place))?;
         // The pool's own node has proposed it, so this one may not have applied the entry yet.
-        wait_applied(&self.0, index).await.map_err(|error| error.pool(&place))?;
+        self.cluster.wait_applied(index).await.map_err(|error| error.pool(&place))?;
         self.pool_view(id).await.ok_or_else(|| {
             let hint = "`pollux pool list` will show it in a moment";
             ApiError::unknown(format!("{id} was added, but is not known on this node yet")).pool(place).hint(hint)
         })
     }
 
-    async fn remove_pool(&self, place: &str) -> Result<PoolView, ApiError> {
-        self.remove_unused_pool(place).await
-    }
-
-    async fn volume(&self, name: &str) -> Result<VolumeView, ApiError> {
-        let state = self.applied();
-        let down = self.down().await;
+    pub(crate) async fn volume(&self, name: &str) -> Result<VolumeView, ApiError> {
+        let state = self.cluster.applied();
+        let down = self.cluster.down_nodes().await;
         let volume = find_volume(&state, name)?;
         let mut view = self.volume_view(&state, volume, &down).await;
         // Any node may have been its writer once, so all are asked, unless it has never had one.
         if volume.generation != Generation::default() {
-            let compared = self.comparisons(&state, &down).await;
+            let compared = self.latest_comparisons(&state, &down).await;
             view.compared = compared.get(&volume.id).map(|compared| scrub_results::view(&state, volume, compared));
         }
         Ok(view)
     }
 
-    async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
+    pub(crate) async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
         let pools = self.pools_or_default(&request.pools, None).await?;
-        let pools = find_pool_ids(&*self.state().await, &pools)?;
+        let pools = find_pool_ids(&*self.cluster.current_state().await, &pools)?;
         let name = request.name.clone();
         let size = request.size_bytes;
-        pools::check_size(&self.0, &pools, size).await?;
+        pools::check_size(self, &pools, size).await?;
 
-        self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;
-        let id = find_volume(&self.applied(), &request.name)?.id;
+        self.cluster
+            .propose(Command::CreateVolume { name, size, pools })
+            .await
+            .map_err(|error| error.volume(&request.name))?;
+        let id = find_volume(&self.cluster.applied(), &request.name)?.id;
         self.set_managed_by(id, &request.managed_by).await?;
         self.volume(&request.name).await
     }
 
-    async fn grow_volume(&self, name: &str, request: GrowVolume) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn grow_volume(&self, name: &str, request: GrowVolume) -> Result<VolumeView, ApiError> {
+        let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let size = request.size_bytes;
         let pools: Vec<PoolId> = volume.replicas.values().map(|replica| replica.pool).collect();
-        pools::check_size(&self.0, &pools, size).await?;
+        pools::check_size(self, &pools, size).await?;
 
         let id = volume.id;
-        self.propose(VolumeCommand::GrowVolume { volume: id, size }.into()).await?;
+        self.cluster.propose(VolumeCommand::GrowVolume { volume: id, size }.into()).await?;
         // The volume has grown either way. If a running guest has not been told yet, the user only gets a note.
-        let is_seen = guest_resize_notification::notify_guest(&self.0, id).await;
+        let is_seen = guest_resize_notification::notify_guest(self, id).await;
 
         let mut view = self.volume(name).await?;
         if !is_seen {
@@ -146,51 +138,9 @@ impl Storage for DaemonApiService {
         Ok(view)
     }
 
-    async fn attach_volume(&self, name: &str, request: AttachVolume) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let volume = find_volume(&state, name)?;
-        let vm = find_vm(&state, &request.vm)?;
-        if volume.user == Some(vm.id) {
-            let message = format!("VM {} already has volume {name}", vm.spec.name);
-            let hint = "nothing was changed";
-            return Err(ApiError::new(ErrorCode::AlreadyExists, message).vm(&vm.spec.name).volume(name).hint(hint));
-        }
-
-        // A running VM gets the disk by hotplug. Only a stopped VM can get a new boot disk, so that request goes on to
-        // the log, which refuses it while the VM runs.
-        if hotplug::uses_hotplug(&state, vm) && !request.boot {
-            self.change_device(vm, HotpluggableDevice::Disk(volume.id), HotplugAction::Add).await?;
-            return self.volume(name).await;
-        }
-
-        let attach =
-            VolumeCommand::AttachVolume { vm: vm.id, volume: volume.id, expect: volume.generation, boot: request.boot };
-        self.propose(attach.into()).await?;
-        self.volume(name).await
-    }
-
-    async fn detach_volume(&self, name: &str) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let volume = find_volume(&state, name)?;
-        let vm = volume.user.ok_or_else(|| {
-            ApiError::new(ErrorCode::InvalidVolumeState, format!("volume {name} is not attached to a VM")).volume(name)
-        })?;
-
-        // A running guest has to give up the device, so the VM's owner unplugs it.
-        if let Some(vm) = state.vms.get(&vm)
-            && hotplug::uses_hotplug(&state, vm)
-        {
-            let device = vm.spec.device_of(volume.id).unwrap_or(HotpluggableDevice::Disk(volume.id));
-            self.change_device(vm, device, HotplugAction::Remove).await?;
-            return self.volume(name).await;
-        }
-
-        self.propose(VolumeCommand::DetachVolume { vm, volume: volume.id, expect: volume.generation }.into()).await?;
-        self.volume(name).await
-    }
-
-    async fn move_volume(&self, name: &str, request: MoveVolume) -> Result<OperationView, ApiError> {
-        let state = self.state().await;
+    /// Commits the migration of a replica to another pool, and returns the operation's ID.
+    pub(crate) async fn begin_volume_move(&self, name: &str, request: MoveVolume) -> Result<OpId, ApiError> {
+        let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let to = find_pool(&state, &request.to)?;
         let from = match &request.from {
@@ -207,93 +157,49 @@ impl Storage for DaemonApiService {
             version: volume.version,
             bandwidth: request.bandwidth,
         };
-        let (id, _) = self.propose(command.into()).await?;
-        self.operation(&id.to_string()).await
+        let (id, _) = self.cluster.propose(command.into()).await?;
+        Ok(id)
     }
 
-    async fn add_replica(&self, name: &str, request: AddReplica) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn add_replica(&self, name: &str, request: AddReplica) -> Result<VolumeView, ApiError> {
+        let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let pool = find_pool(&state, &request.pool)?;
         let command = VolumeCommand::AddReplica { volume: volume.id, pool: pool.id, version: volume.version };
-        self.propose(command.into()).await?;
+        self.cluster.propose(command.into()).await?;
         self.volume(name).await
     }
 
-    async fn remove_replica(&self, name: &str, place: &str) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn remove_replica(&self, name: &str, place: &str) -> Result<VolumeView, ApiError> {
+        let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
         let command = VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.version };
-        self.propose(command.into()).await?;
+        self.cluster.propose(command.into()).await?;
         self.volume(name).await
     }
 
-    async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::Import(name.to_owned(), request)).await
-    }
-
-    async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
-        crate::api_helpers::reject_on_witness(&self.0, "import a file")?;
-        let daemon = self.0.clone();
-        pollux_http::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
-    }
-
-    async fn install_vm(&self, request: InstallVm) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::VmFromIso(Box::new(request))).await
-    }
-
-    async fn import_vm(&self, request: ImportVm) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::VmFromImage(Box::new(request))).await
-    }
-
-    async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<ImportExportJobView, ApiError> {
-        self.start_transfer(TransferRequest::Export(name.to_owned(), request)).await
-    }
-
-    async fn transfer(&self, id: &str) -> Result<ImportExportJobView, ApiError> {
-        id.parse().ok().and_then(|id| self.find_transfer(id)).ok_or_else(|| {
-            ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
-                .hint("a restarted daemon forgets the transfers that have ended; see `pollux events`")
-        })
-    }
-
-    async fn verify_volume(&self, name: &str, request: VerifyVolume) -> Result<VerificationView, ApiError> {
-        self.verify(name, request.repair).await
-    }
-
-    async fn verification(&self, node: &str, id: &str) -> Result<VerificationView, ApiError> {
-        self.verification_status(node, id).await
-    }
-}
-
-impl DaemonApiService {
     /// Deletes a volume that nobody uses.
-    pub(crate) async fn delete_unused(&self, name: &str, request: DeleteVolume) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let down = self.down().await;
+    pub(crate) async fn delete_volume(&self, name: &str, request: DeleteVolume) -> Result<VolumeView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let down = self.cluster.down_nodes().await;
         let volume = find_volume(&state, name)?;
         let view = self.volume_view(&state, volume, &down).await;
         // The log refuses if the volume has had a new writer since the client saw this generation.
         let expect = Generation(request.generation);
-        self.propose(Deletion::new(&state, request.now).of_volume(volume.id, expect)).await?;
+        self.cluster.propose(Deletion::new(&state, request.now).of_volume(volume.id, expect)).await?;
         Ok(view)
     }
 
-    /// The nodes that cannot be expected to answer.
-    pub(crate) async fn down(&self) -> DownNodes {
-        down_nodes(self.health().await.as_ref())
-    }
-
     async fn pool_view(&self, id: PoolId) -> Option<PoolView> {
-        let state = self.applied();
+        let state = self.cluster.applied();
         let pool = state.pools.get(&id)?;
-        let usage = rpc_client::query(&self.0, pool.node, ask::Pools).await;
+        let usage = self.peers.query(pool.node, ask::Pools).await;
         Some(views::pool(&state, pool, usage.as_deref()))
     }
 
     async fn volume_view(&self, state: &Arc<ClusterState>, volume: &Volume, down: &DownNodes) -> VolumeView {
-        let live = StatusQuery::of_volumes(state, [volume], down).send(&self.0).await;
+        let live = StatusQuery::of_volumes(state, [volume], down).send(&self.peers).await;
         views::volume(state, volume, down, live.get(&volume.id))
     }
 
@@ -305,7 +211,7 @@ impl DaemonApiService {
         to: ReplicaId,
     ) -> Option<ProgressView> {
         let writer = state.writer(state.volumes.get(&volume)?)?;
-        let live = rpc_client::query(&self.0, writer.node, ask::Volume(volume)).await??;
+        let live = self.peers.query(writer.node, ask::Volume(volume)).await??;
         let (sent_bytes, left) = live_status::copy_progress([&live].into_iter(), &[to.0].into());
         // The view is that of a VM migration, which counts the remainder in memory pages.
         let pages_left = left.div_ceil(pollux_wire::limits::PAGE_BYTES as u64);
@@ -327,7 +233,7 @@ impl DaemonApiService {
 
         let queries = migrating().filter_map(|volume| {
             let writer = state.writer(volume)?;
-            Some(rpc_client::query(&self.0, writer.node, ask::Volume(volume.id)))
+            Some(self.peers.query(writer.node, ask::Volume(volume.id)))
         });
         let replies = futures::future::join_all(queries).await;
 

@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::{discard_volumes, transfers::vm_from_image::check_volume_name_length};
-use crate::api_helpers::{DaemonApiService, DownNodes, dry_run_commands};
+use crate::{cluster_handle::DownNodes, services::VolumeService};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
 const NVRAM_VOLUME_BYTES: u64 = 1 << 20;
@@ -138,7 +138,7 @@ pub(crate) fn check_nvram_options(
     Ok(())
 }
 
-impl DaemonApiService {
+impl VolumeService {
     /// Creates the volumes, then proposes the `command` that gives them to the VM. If a step is refused, they are
     /// deleted again.
     pub(crate) async fn propose_with_nvram(
@@ -151,13 +151,13 @@ impl DaemonApiService {
             for volume in nvram {
                 created.push(self.create_nvram(volume).await?);
             }
-            self.propose(command(created.clone())).await
+            self.cluster.propose(command(created.clone())).await
         };
         let Err(refused) = proposed.await else { return Ok(()) };
 
         // The outcome may be unknown. If the command did commit, the volumes have a user and are not deleted.
         let ids: Vec<VolumeId> = created.iter().map(|disk| disk.volume).collect();
-        if ids.is_empty() || discard_volumes(&self.0, &ids).await.is_empty() {
+        if ids.is_empty() || discard_volumes(&self.cluster, &ids).await.is_empty() {
             return Err(refused);
         }
 
@@ -167,26 +167,26 @@ impl DaemonApiService {
     }
 
     /// Returns the state that [`Self::propose_with_nvram`] would produce, without proposing anything.
-    pub(crate) fn simulate_with(
+    pub(crate) fn simulate_with_nvram(
         &self,
         state: &ClusterState,
         nvram: &[PlannedNvramVolume],
         command: impl FnOnce(Vec<AttachedDisk>) -> Command,
     ) -> Result<ClusterState, ApiError> {
         if nvram.is_empty() {
-            return dry_run_commands(&self.0, state, [&command(Vec::new())]);
+            return self.cluster.dry_run(state, [&command(Vec::new())]);
         }
 
         let creations: Vec<Command> = nvram.iter().map(PlannedNvramVolume::create).collect();
-        let state = dry_run_commands(&self.0, state, &creations)?;
+        let state = self.cluster.dry_run(state, &creations)?;
         let disks = nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect();
-        dry_run_commands(&self.0, &state, [&command(disks)])
+        self.cluster.dry_run(&state, [&command(disks)])
     }
 
     async fn create_nvram(&self, nvram: &PlannedNvramVolume) -> Result<AttachedDisk, ApiError> {
         let name = &nvram.name;
         let NvramKind { role, option, .. } = nvram.kind;
-        let created = self.propose(nvram.create()).await.map_err(|error| {
+        let created = self.cluster.propose(nvram.create()).await.map_err(|error| {
             // It may be unknown if the volume was created.
             let advice = format!(
                 "check with `pollux volume show {name}` whether that volume exists; if so, use it with {option} {name}"

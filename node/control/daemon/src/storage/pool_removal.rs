@@ -9,14 +9,11 @@ use pollux_state::{
 };
 
 use super::find_pool;
-use crate::{
-    api_helpers::{DaemonApiService, DownNodes, dry_run_commands},
-    name_list_format::format_names,
-};
+use crate::{cluster_handle::DownNodes, name_list_format::format_names, services::VolumeService};
 
-impl DaemonApiService {
-    pub(super) async fn remove_unused_pool(&self, place: &str) -> Result<PoolView, ApiError> {
-        let state = self.state().await;
+impl VolumeService {
+    pub(crate) async fn remove_unused_pool(&self, place: &str) -> Result<PoolView, ApiError> {
+        let state = self.cluster.current_state().await;
         let pool = find_pool(&state, place)?.id;
         let view = self.pool_view(pool).await.ok_or_else(|| {
             ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool called {place} any more")).pool(place)
@@ -24,14 +21,14 @@ impl DaemonApiService {
 
         let mut commands = Vec::new();
         if view.state == PoolState::Failed {
-            commands = snapshot_replica_removals(&state, pool, &self.down().await)?;
+            commands = snapshot_replica_removals(&state, pool, &self.cluster.down_nodes().await)?;
         }
         commands.push(Command::RemovePool { pool });
 
         // A pool that has to stay keeps all its replicas: it may recover.
-        dry_run_commands(&self.0, &state, &commands)?;
+        self.cluster.dry_run(&state, &commands)?;
         for command in commands {
-            self.propose(command).await?;
+            self.cluster.propose(command).await?;
         }
         Ok(view)
     }

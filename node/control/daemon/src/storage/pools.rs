@@ -4,22 +4,23 @@ use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
 use pollux_disk::PoolDirectoryError;
+use pollux_pools::{NodeStorage, PoolDeviceError, PoolOpenError, PoolUsage};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command,
     id::{NodeId, OpId, PoolId},
     limits::POOL_PATH_MAX,
     validation::check_name,
 };
-
-use pollux_pools::{NodeStorage, PoolDeviceError, PoolOpenError, PoolUsage};
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::oneshot;
 
 use crate::{
-    api_helpers::{READ_MS_MAX, propose, refusal_error, starting_error},
-    daemon_context::DaemonContext,
+    api_errors::{refusal_error, starting_error},
+    cluster_handle::READ_MS_MAX,
+    local_runtime::LocalRuntime,
     name_lookup::find_host,
-    peers::{rpc::ask, rpc_client},
+    peers::{rpc::ask, rpc_client::PeerClient},
+    services::VolumeService,
 };
 
 /// The longest wait for a daemon that is still starting.
@@ -33,15 +34,15 @@ const SAFE_FILE_BYTES: u64 = 1 << 40;
 /// Refuses a volume of `size` bytes in `pools` if the file system of one does not support files of that size. Otherwise
 /// the replica there could not be created, or could not follow when the volume grows. Nobody could then use the volume,
 /// because it does not shrink again.
-pub(crate) async fn check_size(daemon: &DaemonContext, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
+pub(crate) async fn check_size(service: &VolumeService, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
     // Every supported file system can do this size, so no node has to be asked.
     if size <= SAFE_FILE_BYTES {
         return Ok(());
     }
 
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let nodes: BTreeSet<NodeId> = pools.iter().filter_map(|pool| Some(state.pools.get(pool)?.node)).collect();
-    let reports = usage_on(daemon, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
+    let reports = usage_on(&service.peers, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
     for PoolUsage { pool, space } in reports {
         if let Ok(space) = space
             && let Some(max) = space.file_max
@@ -58,36 +59,36 @@ pub(crate) async fn check_size(daemon: &DaemonContext, pools: &[PoolId], size: u
 }
 
 /// The space and the replicas of the pools on these nodes, as far as they answer.
-pub(crate) async fn usage_on(daemon: &DaemonContext, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
-    let queries = nodes.iter().map(|node| rpc_client::query(daemon, *node, ask::Pools));
+pub(crate) async fn usage_on(peers: &PeerClient, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
+    let queries = nodes.iter().map(|node| peers.query(*node, ask::Pools));
     futures::future::join_all(queries).await.into_iter().flatten().flatten().collect()
 }
 
 /// The space and the replicas of this node's pools.
-pub(crate) async fn local_usage(daemon: &DaemonContext) -> Vec<PoolUsage> {
-    let Some(volumes) = daemon.volumes() else { return Vec::new() };
+pub(crate) async fn local_usage(local: &LocalRuntime) -> Vec<PoolUsage> {
+    let Some(volumes) = local.volumes() else { return Vec::new() };
     volumes.usage().await
 }
 
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
 /// the pool, and the index of the log entry that added it.
 pub(crate) async fn add_local_pool(
-    daemon: &DaemonContext,
+    service: &VolumeService,
     op: OpId,
     name: String,
     path: String,
 ) -> Result<(PoolId, u64), ApiError> {
     // A node counts as alive a moment before it manages its storage, and then its VMs.
-    let _ = tokio::time::timeout(STARTUP_TIMEOUT, daemon.vms.wait()).await;
-    let volumes = daemon.volumes().cloned().ok_or_else(starting_error)?;
+    let _ = tokio::time::timeout(STARTUP_TIMEOUT, service.local.vms.wait()).await;
+    let volumes = service.local.volumes().cloned().ok_or_else(starting_error)?;
 
     // This brings the state up to date. Without a quorum the local state will do, since the log checks again.
-    if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
+    if let Err(error) = service.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
         tracing::debug!(%error, "validating the pool against local state");
     }
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     // Checked before the directory is touched: if the pool were rejected, its marker would block the next attempt.
-    check(&state, daemon.identity.node(), &name, &path)?;
+    check(&state, service.cluster.identity.node(), &name, &path)?;
 
     let claimed = claim_directory(volumes.clone(), name.clone(), &path).await?;
     let command = match claimed.map_err(|fault| pool_error(&state, &fault))? {
@@ -96,7 +97,7 @@ pub(crate) async fn add_local_pool(
         None => Command::AddPool { name: name.clone(), path },
     };
 
-    match propose(daemon, op, command).await {
+    match service.cluster.propose_with_id(op, command).await {
         Ok((ApplyOutcome::PoolAdded(pool), index)) => Ok((pool, index)),
         other => {
             // The directory is given up even after an unknown outcome. If the pool was added after all, it is remounted

@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::views;
-use crate::api_helpers::DownNodes;
+use crate::cluster_handle::DownNodes;
 
 /// Why a replica is not usable.
 enum ReplicaUnusableReason {

@@ -10,23 +10,20 @@ use pollux_state::{
     volume::Volume,
 };
 
-use crate::{
-    api_helpers::{DaemonApiService, DownNodes},
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{cluster_handle::DownNodes, peers::rpc::ask, services::VolumeService};
 
 /// The newest result for each volume.
 pub(crate) type LatestComparisons = BTreeMap<VolumeId, ReplicaComparisonSummary>;
 
-impl DaemonApiService {
+impl VolumeService {
     /// Asks every node that is not down.
-    pub(crate) async fn comparisons(&self, state: &ClusterState, down: &DownNodes) -> LatestComparisons {
+    pub(crate) async fn latest_comparisons(&self, state: &ClusterState, down: &DownNodes) -> LatestComparisons {
         // Only a volume with several replicas can have been compared.
         if state.volumes.values().all(|volume| volume.replicas.len() < 2) {
             return LatestComparisons::new();
         }
         let nodes = state.hosts().map(|node| node.id).filter(|node| !down.contains(node));
-        let queries = nodes.map(|node| rpc_client::query(&self.0, node, ask::ComparisonResults));
+        let queries = nodes.map(|node| self.peers.query(node, ask::ComparisonResults));
         let replies = futures::future::join_all(queries).await;
         newest(replies.into_iter().flatten())
     }

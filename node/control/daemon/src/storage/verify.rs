@@ -7,7 +7,6 @@
 //! ```
 
 use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
-use pollux_http::ApiBackend as _;
 use pollux_pools::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 use pollux_state::{
     ClusterState,
@@ -18,16 +17,14 @@ use pollux_volume::{ReplicaComparison, ReplicaMismatch};
 
 use super::find_volume;
 use crate::{
-    api_helpers::{DaemonApiService, reject_on_witness, starting_error},
-    daemon_context::DaemonContext,
-    name_lookup::find_node,
-    peers::{rpc::ask, rpc_client},
+    api_errors::starting_error, cluster_handle::ClusterHandle, name_lookup::find_node, peers::rpc::ask,
+    services::VolumeService,
 };
 
-impl DaemonApiService {
+impl VolumeService {
     /// Compares the replicas of a volume on the node that writes to it, or else on this node.
-    pub(super) async fn verify(&self, name: &str, repair: bool) -> Result<VerificationView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn start_verification(&self, name: &str, repair: bool) -> Result<VerificationView, ApiError> {
+        let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         // A hold reserves the volume for a job instead of a VM. An import, an export or a snapshot cannot be
         // interrupted. A hold of an earlier incarnation does not count.
@@ -44,17 +41,17 @@ impl DaemonApiService {
         // A writer whose daemon has restarted since no longer has the volume open.
         let writer = state.writer(volume).filter(|writer| state.is_current(*writer));
         if writer.is_none() {
-            reject_on_witness(&self.0, "compare replicas")?;
+            self.cluster.reject_on_witness("compare replicas")?;
             // This node needs a hold on the volume, which requires a quorum.
-            self.ensure_current().await?;
+            self.cluster.ensure_current().await?;
         }
-        let node = writer.map_or_else(|| self.0.identity.node(), |writer| writer.node);
-        rpc_client::verify(&self.0, node, volume.id, repair).await.map_err(|error| error.volume(name))
+        let node = writer.map_or_else(|| self.cluster.identity.node(), |writer| writer.node);
+        self.peers.verify_volume(node, volume.id, repair).await.map_err(|error| error.volume(name))
     }
 
     /// The progress of a comparison on `node`.
-    pub(super) async fn verification_status(&self, node: &str, id: &str) -> Result<VerificationView, ApiError> {
-        let state = self.applied();
+    pub(crate) async fn verification_status(&self, node: &str, id: &str) -> Result<VerificationView, ApiError> {
+        let state = self.cluster.applied();
         let by = find_node(&state, node)?.id;
         let unknown = || {
             ApiError::new(ErrorCode::OperationNotFound, format!("the daemon of {node} has no comparison {id}"))
@@ -62,7 +59,7 @@ impl DaemonApiService {
                 .hint("a restart of the daemon ends its comparisons; start the comparison again")
         };
         let op = id.parse::<OpId>().map_err(|_| unknown())?;
-        match rpc_client::query(&self.0, by, ask::Verification(op)).await {
+        match self.peers.query(by, ask::Verification(op)).await {
             Some(Some(view)) => Ok(view),
             Some(None) => Err(unknown()),
             None => Err(ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {node} does not respond"))
@@ -74,25 +71,25 @@ impl DaemonApiService {
 
 /// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
 pub(crate) fn start_local_verification(
-    daemon: &DaemonContext,
+    service: &VolumeService,
     op: OpId,
     id: VolumeId,
     repair: bool,
 ) -> Result<VerificationView, ApiError> {
-    if let Some(existing) = daemon.verifications.find(op) {
+    if let Some(existing) = service.verifications.find(op) {
         return Ok(existing);
     }
 
-    let volumes = daemon.volumes().ok_or_else(starting_error)?;
+    let volumes = service.local.volumes().ok_or_else(starting_error)?;
     volumes.check_verifiable(id).map_err(|reason| verify_error(&reason))?;
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let volume = state.volumes.get(&id).ok_or_else(|| verify_error(&VolumeVerifyError::NotFound(id)))?;
     // The comparison runs in the background, and clients poll its progress through this entry.
-    let reporter = daemon.verifications.register(initial_view(&state, volume, op, daemon, repair))?;
+    let reporter = service.verifications.register(initial_view(&state, volume, op, &service.cluster, repair))?;
     let view = reporter.borrow().clone();
 
     let storage = volumes.clone();
-    let wall = daemon.wall.clone();
+    let wall = service.cluster.wall.clone();
     volumes.spawn_task(async move {
         let verified =
             storage.verify(id, repair, |step, now| reporter.send_modify(|view| update_progress(view, step, now))).await;
@@ -123,7 +120,7 @@ fn initial_view(
     state: &ClusterState,
     volume: &Volume,
     op: OpId,
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     repair: bool,
 ) -> VerificationView {
     let replica = |id: &ReplicaId| VerifiedReplica {
@@ -137,7 +134,7 @@ fn initial_view(
     };
     VerificationView {
         id: op.to_string(),
-        node: daemon.identity.name().to_owned(),
+        node: cluster.identity.name().to_owned(),
         volume: volume.name.clone(),
         repair,
         phase: "preparing".to_owned(),
@@ -146,7 +143,7 @@ fn initial_view(
         left_out_bytes: 0,
         replicas: volume.replicas.keys().map(replica).collect(),
         result: None,
-        started: daemon.wall.now(),
+        started: cluster.wall.now(),
         ended: None,
         error: None,
     }

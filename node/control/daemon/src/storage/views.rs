@@ -15,7 +15,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::DownNodes,
+    cluster_handle::DownNodes,
     peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 

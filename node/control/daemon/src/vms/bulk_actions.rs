@@ -2,22 +2,21 @@
 
 use futures::{StreamExt as _, stream};
 use pollux_api::{ApiError, BULK_VMS_MAX, BulkAction, BulkResult, ErrorCode, VmAction};
-use pollux_http::{Changes as _, Cluster as _};
 use pollux_state::vm::DesiredVmState;
 
 use crate::{
-    api_helpers::DaemonApiService,
     name_lookup::{find_node, find_vm},
+    services::VmService,
     vms::spec_conversions::tags_from_api,
 };
 
 /// VMs that are handled at once, so that their proposals share log entries.
 const CONCURRENCY: usize = 8;
 
-impl DaemonApiService {
+impl VmService {
     /// Applies one action to the named VMs, or to those with all the tags. A failure affects only that VM's result.
-    pub(crate) async fn act_on_each(&self, request: BulkAction) -> Result<Vec<BulkResult>, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn act_on_each_vm(&self, request: BulkAction) -> Result<Vec<BulkResult>, ApiError> {
+        let state = self.cluster.current_state().await;
         let tags = tags_from_api(&request.tags);
         let mut names = request.vms;
         if tags.is_empty() == names.is_empty() {
@@ -45,14 +44,14 @@ impl DaemonApiService {
 
         let results = stream::iter(names).map(|name| async {
             let mut result = BulkResult { name, vm: None, operation: None, error: None };
-            result.error = Box::pin(self.act(request.action.clone(), &mut result)).await.err();
+            result.error = Box::pin(self.act_on_vm(request.action.clone(), &mut result)).await.err();
             result
         });
         Ok(results.buffered(CONCURRENCY).collect().await)
     }
 
-    async fn act(&self, action: VmAction, result: &mut BulkResult) -> Result<(), ApiError> {
-        let state = self.applied();
+    async fn act_on_vm(&self, action: VmAction, result: &mut BulkResult) -> Result<(), ApiError> {
+        let state = self.cluster.applied();
         let name = result.name.as_str();
         let vm = find_vm(&state, name)?;
         match action {

@@ -14,13 +14,13 @@
 //! Each console is one task. On the owner it belongs to the VM registry and ends with it; if the console came over the
 //! link, it belongs to the endpoint.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use futures::SinkExt;
 use pollux_agent::{CONSOLES_MAX, ConsoleHandle, hypervisor_traits::ConsoleWriteResult};
 use pollux_api::{
-    ApiError, ErrorCode,
+    ApiError, ErrorCode, VmSerialConsoleLog,
     console::{ConsoleEvent, ConsoleFrame, ConsoleStartPosition, OUTPUT_BYTES_MAX},
 };
 use pollux_http::console::{self, Duplex};
@@ -35,8 +35,7 @@ use tokio::{
 use tokio_util::codec::FramedWrite;
 
 use crate::{
-    api_helpers::{reject_on_witness, starting_error},
-    daemon_context::DaemonContext,
+    api_errors::starting_error, cluster_handle::ClusterHandle, name_lookup::find_vm, services::ConsoleService,
 };
 
 /// Bytes buffered between the task that serves a console and the one that speaks to the client.
@@ -63,19 +62,19 @@ pub(crate) struct ConsoleRequest {
 
 /// Attaches to the console of a VM, on any node.
 pub(crate) async fn open(
-    daemon: &Arc<DaemonContext>,
+    service: &ConsoleService,
     state: &ClusterState,
     vm: &Vm,
     start: ConsoleStartPosition,
 ) -> Result<Box<dyn Duplex>, ApiError> {
-    reject_on_witness(daemon, "open the console of a VM")?;
+    service.cluster.reject_on_witness("open the console of a VM")?;
     let request = ConsoleRequest { vm: vm.id, start };
     let node = vm.location();
-    if node == daemon.identity.node() {
-        let vms = daemon.vms().ok_or_else(starting_error)?;
+    if node == service.cluster.identity.node() {
+        let vms = service.local.vms().ok_or_else(starting_error)?;
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let (input, output) = tokio::io::split(theirs);
-        let serving = serve(daemon.clone(), request, input, output);
+        let serving = serve(service.clone(), request, input, output);
         vms.spawn(serving);
         return Ok(Box::new(ours));
     }
@@ -94,29 +93,30 @@ pub(crate) async fn open(
         .map_err(|error| ApiError::internal(error.to_string()))?;
     let to = PeerAddress { node, address };
     let deadline = Duration::from_millis(OPEN_MS_MAX);
-    let opened = daemon.endpoint.open(&to, rpc_method_numbers::CONSOLE, Bytes::from(header), PRIORITY, deadline).await;
+    let opened =
+        service.peers.endpoint.open(&to, rpc_method_numbers::CONSOLE, Bytes::from(header), PRIORITY, deadline).await;
     let (send, recv) = opened.map_err(|error: PeerSessionOpenError| unreachable(error.to_string()))?;
     Ok(Box::new(tokio::io::join(recv, send)))
 }
 
 /// Serves a console that another daemon asks for.
-pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: RecvStream, send: SendStream) {
+pub(crate) async fn serve_peer(service: ConsoleService, header: &[u8], recv: RecvStream, send: SendStream) {
     match cbor_record::decode::<ConsoleRequest>(header, EncodedSizeLimit::Control) {
-        Ok(request) => serve(daemon, request, recv, send).await,
+        Ok(request) => serve(service, request, recv, send).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a console"),
     }
 }
 
 /// Serves one client of a local VM's console, and finally tells it why that ended and whether to attach again.
 async fn serve(
-    daemon: Arc<DaemonContext>,
+    service: ConsoleService,
     request: ConsoleRequest,
     input: impl AsyncRead + Unpin + Send,
     output: impl AsyncWrite + Unpin + Send,
 ) {
     let mut output = ConsoleFrameWriter { frames: FramedWrite::new(output, console::codec()) };
-    let ended = match daemon.vms().and_then(|vms| vms.console(request.vm)) {
-        Some(port) => ConsoleSession::new(&daemon, request, port).serve(input, &mut output).await,
+    let ended = match service.local.vms().and_then(|vms| vms.console(request.vm)) {
+        Some(port) => ConsoleSession::new(&service.cluster, request, port).serve(input, &mut output).await,
         None => Err(ConsoleClosed::reattach("the VM is not on this node")),
     };
     let Err(ConsoleClosed { last_event }) = ended;
@@ -162,7 +162,7 @@ impl<W: AsyncWrite + Unpin> ConsoleFrameWriter<W> {
 }
 
 struct ConsoleSession<'a> {
-    daemon: &'a DaemonContext,
+    cluster: &'a ClusterHandle,
     vm: VmId,
     port: ConsoleHandle,
     /// Position of the next byte to send.
@@ -178,12 +178,12 @@ struct ConsoleSession<'a> {
 }
 
 impl<'a> ConsoleSession<'a> {
-    fn new(daemon: &'a DaemonContext, ConsoleRequest { vm, start }: ConsoleRequest, port: ConsoleHandle) -> Self {
+    fn new(cluster: &'a ClusterHandle, ConsoleRequest { vm, start }: ConsoleRequest, port: ConsoleHandle) -> Self {
         let next = match start {
             ConsoleStartPosition::At(offset) => offset,
             ConsoleStartPosition::Last(bytes) => port.log().end().saturating_sub(bytes),
         };
-        Self { daemon, vm, port, next, pending_input: Vec::new(), full: false, input_blocked: None, others: 0 }
+        Self { cluster, vm, port, next, pending_input: Vec::new(), full: false, input_blocked: None, others: 0 }
     }
 
     /// Relays output and input until the client leaves or the VM is no longer here. The error tells which.
@@ -196,12 +196,12 @@ impl<'a> ConsoleSession<'a> {
             return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
         };
 
-        let mut applied = self.daemon.consensus.watch();
+        let mut applied = self.cluster.consensus.watch();
         let mut attached = self.port.attached();
         let mut changes = self.port.changes();
         // The count includes this client.
         self.others = attached.borrow_and_update().saturating_sub(1);
-        let node = self.daemon.identity.name().to_owned();
+        let node = self.cluster.identity.name().to_owned();
         output.send_event(ConsoleEvent::Attached { node, others: self.others }).await?;
 
         let mut typed = vec![0; INPUT_BYTES_MAX];
@@ -259,7 +259,7 @@ impl<'a> ConsoleSession<'a> {
     fn check_local(&self, state: &ClusterState) -> Result<(), ConsoleClosed> {
         let vm = state.vms.get(&self.vm).ok_or_else(|| ConsoleClosed::permanent("the VM is deleted"))?;
         let node = vm.location();
-        if node == self.daemon.identity.node() {
+        if node == self.cluster.identity.node() {
             return Ok(());
         }
         let name = state.node_name(node);
@@ -308,5 +308,21 @@ impl<'a> ConsoleSession<'a> {
             return Ok(());
         }
         output.send_event(ConsoleEvent::Deaf { why: why.to_owned() }).await
+    }
+}
+
+impl ConsoleService {
+    /// A VM's serial console output from byte `from` on. Only the VM's node has it.
+    pub(crate) async fn console_log(&self, name: &str, from: u64) -> Result<VmSerialConsoleLog, ApiError> {
+        let state = self.cluster.applied();
+        let vm = find_vm(&state, name)?;
+        let node = vm.location();
+        let log = self.peers.console_log(node, vm.id, from).await.ok_or_else(|| {
+            ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
+                .vm(name)
+                .node(state.node_name(node))
+                .hint(format!("for the remedy see `pollux vm why {name}`"))
+        })?;
+        Ok(VmSerialConsoleLog { next: log.end(), bytes: log.bytes })
     }
 }

@@ -4,8 +4,6 @@ use pollux_api::{
     ApiError, Blocker, CreateVm, ErrorCode, Firmware, SetVmAffinity, SetVmProtectionRequest, VmLimits,
     VmPlacementPriority, VmView,
 };
-use pollux_http::Cluster as _;
-use pollux_leader::LeaderContext as _;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::{HOTPLUG_SINCE, LARGE_GUESTS_SINCE},
@@ -15,10 +13,13 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, check_host_paths, down_nodes, refusal_error},
+    api_errors::refusal_error,
+    cluster_handle::DownNodes,
+    host_paths::check_host_paths,
     name_lookup::{find_schedulable_host, find_vm},
     nodes::cluster_shutdown,
-    peers::{rpc::ask, rpc_client},
+    peers::rpc::ask,
+    services::VmService,
     storage::{
         find_volume,
         nvram::{PlannedNvramVolume, check_nvram_options, missing_nvram, with_nvram},
@@ -110,7 +111,20 @@ fn check_boot_source(request: &CreateVm) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl DaemonApiService {
+impl VmService {
+    pub(crate) async fn create_vm(&self, request: CreateVm) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let CreateVm { limits, priority, .. } = request;
+        let new = Box::pin(self.validate_new_vm(&state, request)).await?;
+        // A quota would silently lower the limits and the priority. If the user asked for more, that is an error.
+        new.check_caps(limits, priority)?;
+        // The VM is created even if its node still lacks something for the start, such as a bridge. The reply says
+        // what.
+        let waits_for = self.missing_prerequisites(&new).await?;
+        let created = Box::pin(self.commit_new_vm(new)).await?;
+        Ok(VmView { waits_for, ..created })
+    }
+
     /// Validates a request for a new VM against the cluster state.
     pub(crate) async fn validate_new_vm(
         &self,
@@ -126,7 +140,7 @@ impl DaemonApiService {
         let desired = if request.start { DesiredVmState::Running } else { DesiredVmState::Stopped { force: false } };
         let name = request.name.clone();
         let protection = request.protection;
-        let down = down_nodes(self.health().await.as_ref());
+        let down = self.cluster.down_nodes().await;
 
         let uefi = request.firmware() == Firmware::Uefi;
         let tpm = request.has_tpm();
@@ -155,7 +169,8 @@ impl DaemonApiService {
             let spec = VmSpec { disks: [spec.disks.clone(), created].concat(), ..spec.clone() };
             Command::CreateVm { spec, home, desired }
         };
-        let mut result = Box::new(self.simulate_with(state, &nvram, create).map_err(|error| error.vm(&name))?);
+        let mut result =
+            Box::new(self.volumes.simulate_with_nvram(state, &nvram, create).map_err(|error| error.vm(&name))?);
         // Separate entries set these after the creation, so the simulation lacks them.
         if let Some(vm) = result.vms.get_mut(&result.last_vm) {
             vm.placement = placement;
@@ -168,7 +183,7 @@ impl DaemonApiService {
     /// start, and may be meant for a future host. Rejects a VM that could never start there.
     pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Blocker>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };
-        let mut blockers = migration_preflight::missing_prerequisites(&self.0, &spec, new.home).await?;
+        let mut blockers = migration_preflight::missing_prerequisites(self, &spec, new.home).await?;
         blockers.extend(new.shutdown_blocker());
         Ok(Some(blockers))
     }
@@ -177,25 +192,27 @@ impl DaemonApiService {
     /// for a future host.
     pub(crate) async fn check_new_vm_startable(&self, new: &ValidatedNewVm) -> Result<(), ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(()) };
-        migration_preflight::check_creatable(&self.0, &spec, new.home).await
+        migration_preflight::check_creatable(self, &spec, new.home).await
     }
 
     /// Creates a VM that was checked.
     pub(crate) async fn commit_new_vm(&self, new: ValidatedNewVm) -> Result<VmView, ApiError> {
         let ValidatedNewVm { spec, nvram, home, desired, affinity, protection, .. } = new;
         let name = spec.name.clone();
-        self.propose_with_nvram(&nvram, |created| {
-            let mut spec = spec;
-            spec.disks.extend(created);
-            match spec.uuid {
-                None => Command::CreateVm { spec, home, desired },
-                // Only this command keeps the UUID of an imported VM.
-                Some(_) => {
-                    pollux_state::BackupCommand::RestoreVm { spec: spec.into(), home, desired, original: None }.into()
+        self.volumes
+            .propose_with_nvram(&nvram, |created| {
+                let mut spec = spec;
+                spec.disks.extend(created);
+                match spec.uuid {
+                    None => Command::CreateVm { spec, home, desired },
+                    // Only this command keeps the UUID of an imported VM.
+                    Some(_) => {
+                        pollux_state::BackupCommand::RestoreVm { spec: spec.into(), home, desired, original: None }
+                            .into()
+                    }
                 }
-            }
-        })
-        .await?;
+            })
+            .await?;
         self.apply_vm_policy(&name, affinity, protection).await
     }
 
@@ -209,10 +226,10 @@ impl DaemonApiService {
         // The rules come first, so that they apply when protection chooses a secondary.
         if affinity != SetVmAffinity::default() {
             let placed = async {
-                let state = self.applied();
+                let state = self.cluster.applied();
                 let vm = find_vm(&state, name)?.id;
                 let placement = scheduling::placement(&state, affinity)?;
-                self.propose(VmCommand::Place { vm, placement }.into()).await
+                self.cluster.propose(VmCommand::Place { vm, placement }.into()).await
             };
             placed.await.map_err(|mut error| {
                 error.message = format!("VM {name} was created, but without its affinity rules: {}", error.message);
@@ -239,7 +256,7 @@ impl DaemonApiService {
         down: DownNodes,
         guest: VmToPlace<'_>,
     ) -> Result<NodeId, ApiError> {
-        let local = self.0.identity.node();
+        let local = self.cluster.identity.node();
         let home = scheduling::initial_home(state, down.clone(), guest, local)?;
 
         // If the guest would be cut off from the network there, a host with a working uplink is better.
@@ -259,7 +276,7 @@ impl DaemonApiService {
         }
         // The scheduler knows only the cluster state. The other host may still lack a file or a bridge.
         let local_takes_no_vms = state.nodes.get(&local).is_some_and(|node| node.drain.is_some() || node.witness);
-        let blockers = rpc_client::query(&self.0, home, ask::CanRun(guest.spec.clone())).await;
+        let blockers = self.peers.query(home, ask::CanRun(guest.spec.clone())).await;
         let can_run = blockers.is_some_and(|blockers| blockers.is_empty());
         Ok(if can_run || local_takes_no_vms { home } else { local })
     }

@@ -1,29 +1,24 @@
 //! Deletes VMs, alone or with their volumes.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use pollux_api::{ApiError, DeleteVm, ErrorCode, VmView};
-use pollux_http::caller::with_caller;
+use pollux_http::caller::inherit_caller;
 use pollux_state::{Command, id::VolumeId, volume::Volume};
 
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands},
-    deletion::Deletion,
-    name_lookup::find_vm,
-    storage,
-};
+use crate::{deletion::Deletion, name_lookup::find_vm, services::VmService, storage};
 
-impl DaemonApiService {
+impl VmService {
     /// Deletes a VM, and its volumes too if the request lists them all. Returns the VM as it was.
-    pub(crate) async fn delete(&self, name: &str, request: DeleteVm) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn delete_vm(&self, name: &str, request: DeleteVm) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let view = self.vm_view_by_name(name).await?;
         // This decides whether they go to the recycle bin or are deleted at once.
         let deletion = Deletion::new(&state, request.now);
         let delete = deletion.of_vm(vm.id);
         let Some(named) = request.volumes else {
-            self.propose(delete).await?;
+            self.cluster.propose(delete).await?;
             return Ok(view);
         };
 
@@ -33,13 +28,13 @@ impl DaemonApiService {
         let delete_volumes = volumes.iter().map(|volume| deletion.of_volume(volume.id, volume.generation.next()));
         let steps: Vec<Command> = [delete.clone()].into_iter().chain(delete_volumes).collect();
         // Dry-run all steps, so that none runs if the last would be rejected.
-        dry_run_commands(&self.0, &state, &steps).map_err(|error| error.hint("nothing was deleted"))?;
+        self.cluster.dry_run(&state, &steps).map_err(|error| error.hint("nothing was deleted"))?;
 
         let volumes: Vec<VolumeId> = volumes.into_iter().map(|volume| volume.id).collect();
-        let api = Self(Arc::clone(&self.0));
-        let deleting = Box::pin(async move { api.delete_each(delete, volumes, deletion).await });
+        let service = self.clone();
+        let deleting = Box::pin(async move { service.delete_vm_and_volumes(delete, volumes, deletion).await });
         // Detached, so that a caller who goes away does not leave the volumes behind.
-        let deleted = self.worker()?.run_detached(with_caller(deleting)).await;
+        let deleted = self.local.require_volumes()?.run_detached(inherit_caller(deleting)).await;
         let interrupted = || {
             ApiError::unknown(format!("the daemon is stopping; it is unknown which parts of VM {name} were deleted"))
                 .vm(name)
@@ -50,10 +45,15 @@ impl DaemonApiService {
     }
 
     /// Commits the deletion of the VM, which detaches its volumes, and then deletes those. Reports any that remain.
-    async fn delete_each(&self, vm: Command, volumes: Vec<VolumeId>, deletion: Deletion) -> Result<(), ApiError> {
-        self.propose(vm).await?;
-        let left = storage::delete_volumes(&self.0, &volumes, deletion).await;
-        let state = self.applied();
+    async fn delete_vm_and_volumes(
+        &self,
+        vm: Command,
+        volumes: Vec<VolumeId>,
+        deletion: Deletion,
+    ) -> Result<(), ApiError> {
+        self.cluster.propose(vm).await?;
+        let left = storage::delete_volumes(&self.cluster, &volumes, deletion).await;
+        let state = self.cluster.applied();
         let left: Vec<&str> = left.iter().filter_map(|id| Some(state.volumes.get(id)?.name.as_str())).collect();
         if left.is_empty() {
             return Ok(());

@@ -10,9 +10,10 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, proposal, refusal_error},
-    daemon_context::DaemonContext,
+    api_errors::refusal_error,
+    cluster_handle::ClusterHandle,
     name_lookup::find_vm,
+    services::VmService,
     storage::find_volume,
     vms::{
         hotplug::{check_nic_on_hosts, device_command, uses_hotplug},
@@ -20,18 +21,18 @@ use crate::{
     },
 };
 
-impl DaemonApiService {
+impl VmService {
     /// Reports what the requested device changes would do, without making them.
     pub(crate) async fn plan_device_changes(&self, name: &str, request: PlanDevices) -> Result<VmPlan, ApiError> {
-        let before = self.state().await;
+        let before = self.cluster.current_state().await;
         let vm = find_vm(&before, name)?;
         let new_nic = request.add_nic.map(|nic| self.build_nic(nic, None)).transpose()?;
         if let Some(nic) = &new_nic {
-            check_nic_on_hosts(&self.0, &before, vm, nic).await?;
+            check_nic_on_hosts(&self.peers, &before, vm, nic).await?;
         }
 
         let mut dry_run = DeviceDryRun {
-            daemon: &self.0,
+            cluster: &self.cluster,
             before: &before,
             after: ClusterState::clone(&before),
             name,
@@ -71,7 +72,7 @@ impl DaemonApiService {
 
 /// Applies changes to the devices of one VM, one after the other, to a copy of the cluster state.
 struct DeviceDryRun<'a> {
-    daemon: &'a DaemonContext,
+    cluster: &'a ClusterHandle,
     before: &'a ClusterState,
     after: ClusterState,
     name: &'a str,
@@ -128,7 +129,7 @@ impl DeviceDryRun<'_> {
     }
 
     fn apply(&mut self, command: Command) -> Result<(), ApiError> {
-        let local = proposal(self.daemon, self.daemon.minter().next_id(), command);
+        let local = self.cluster.proposal(command);
         // Only the owner may commit hotplug, so each command is applied as its proposal.
         let by = self.owner.map_or(local.by, |owner| owner.node);
         // The entry is never in the log, so 0 stands in for its index.

@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::down_nodes,
+    cluster_handle::down_nodes,
     vms::migration_preflight::{self, MigrationPreflightChecker},
 };
 

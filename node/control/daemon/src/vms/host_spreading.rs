@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, down_nodes},
+    services::VmService,
     storage::{
         find_pool_ids,
         nvram::{missing_nvram, with_nvram},
@@ -17,9 +17,9 @@ use crate::{
     vms::scheduling,
 };
 
-impl DaemonApiService {
+impl VmService {
     /// Chooses the host of a VM whose request leaves it open. `pools` are those that it names for the new disks.
-    pub(crate) async fn spread(
+    pub(crate) async fn spread_over_hosts(
         &self,
         state: &ClusterState,
         vm: &mut CreateVm,
@@ -45,7 +45,7 @@ impl DaemonApiService {
         let spec = with_nvram(&spec, missing_nvram(vm));
         let placement = scheduling::placement(state, vm.placement.clone())?;
         let guest = VmToPlace { id: None, spec: &spec, placement: &placement };
-        let down = down_nodes(self.health().await.as_ref());
+        let down = self.cluster.down_nodes().await;
         let host = VmScheduler::new(state, down).emptiest_node(guest, &hosts);
         vm.node = host.and_then(|id| state.nodes.get(&id)).map(|node| node.name.clone());
         Ok(())

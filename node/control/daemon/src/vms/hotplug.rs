@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pollux_agent::{MTU, NETWORK, VLAN, hypervisor_traits::HotplugError};
 use pollux_api::{ApiError, Blocker, ErrorCode, ErrorKind};
-use pollux_http::caller::with_caller;
+use pollux_http::caller::inherit_caller;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::HOTPLUG_SINCE,
@@ -15,12 +15,13 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, propose, starting_error, wait_applied},
-    daemon_context::DaemonContext,
+    api_errors::starting_error,
+    cluster_handle::ClusterHandle,
     peers::{
         rpc::{HotplugAction, ask},
-        rpc_client,
+        rpc_client::PeerClient,
     },
+    services::VmService,
 };
 
 /// Timeout for learning from the log whether a VM is migrating, in milliseconds.
@@ -28,7 +29,7 @@ const READ_TIMEOUT_MS: u64 = 1_000;
 /// Maximum number of lockstep pairs with which committing an unplug is attempted.
 const PAIRS_MAX: u32 = 3;
 
-impl DaemonApiService {
+impl VmService {
     /// Adds a device to a VM, or removes one.
     pub(crate) async fn change_device(
         &self,
@@ -39,11 +40,11 @@ impl DaemonApiService {
         let about_vm = |error: ApiError| error.vm(&vm.spec.name);
         // Only the owner can change a running guest, so it commits the change too. A stopped VM needs only the entry.
         if let Some(owner) = vm.phase.owner() {
-            let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action).await.map_err(about_vm)?;
+            let index = self.peers.hotplug(owner.node, vm.id, device, action).await.map_err(about_vm)?;
             // The caller reads this node's state next, and must find the change there.
-            wait_applied(&self.0, index).await.map_err(about_vm)?;
+            self.cluster.wait_applied(index).await.map_err(about_vm)?;
         } else {
-            commit_device(&self.0, vm.id, device, action == HotplugAction::Add).await.map_err(about_vm)?;
+            commit_device(&self.cluster, vm.id, device, action == HotplugAction::Add).await.map_err(about_vm)?;
         }
         Ok(())
     }
@@ -56,52 +57,52 @@ pub(crate) fn uses_hotplug(state: &ClusterState, vm: &Vm) -> bool {
 
 /// Adds or removes a device of a local VM. Returns the log index of the change.
 pub(crate) async fn hotplug_local(
-    daemon: &DaemonContext,
+    service: &VmService,
     vm: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
-    let volumes = daemon.volumes().ok_or_else(starting_error)?;
-    let daemon = daemon.weak_self.upgrade().ok_or_else(starting_error)?;
+    let volumes = service.local.volumes().ok_or_else(starting_error)?;
+    let service = service.clone();
     let change = async move {
-        let vms = daemon.vms().ok_or_else(starting_error)?;
+        let vms = service.local.vms().ok_or_else(starting_error)?;
         // One change at a time for each VM. The lock is refused once the daemon has begun to keep its guests for the
         // next one, which must find exactly the devices in the log (safety rule 22).
         let _hotplug_lock = vms.begin_hotplug(vm).await.ok_or_else(restarting_error)?;
         if action == HotplugAction::Add {
-            plug(&daemon, vm, device).await
+            plug(&service, vm, device).await
         } else {
-            unplug(&daemon, vm, device, action).await
+            unplug(&service, vm, device, action).await
         }
     };
 
     // Runs to completion even if the caller is gone: the cluster state must match the guest.
-    // The storage layer only provides the task. `with_caller` carries the requesting user over to it.
-    let result = volumes.run_detached(with_caller(Box::pin(change))).await;
+    // The storage layer only provides the task. `inherit_caller` carries the requesting user over to it.
+    let result = volumes.run_detached(inherit_caller(Box::pin(change))).await;
     result.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
 /// Adds a device to the log and then to the running guest. Returns the log index of the change.
-async fn plug(daemon: &DaemonContext, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
-    let vms = daemon.vms().ok_or_else(starting_error)?;
+async fn plug(service: &VmService, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
+    let vms = service.local.vms().ok_or_else(starting_error)?;
     if let HotpluggableDevice::Nic(nic) = &device {
-        let state = daemon.applied();
+        let state = service.cluster.applied();
         let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
         let (_, secondary) = vm.owner_and_secondary();
         // A secondary must be able to create the NIC too, and VLANs depend on the host's bridge.
         if secondary.is_some() || nic.has_vlans() {
-            check_nic_on_hosts(daemon, &state, vm, nic).await?;
+            check_nic_on_hosts(&service.peers, &state, vm, nic).await?;
         }
     }
 
     // The log gets a device before the guest does (safety rule 27). If the guest refuses it, the entry is undone.
-    let index = commit_device(daemon, id, device.clone(), true).await?;
-    let state = daemon.applied();
+    let index = commit_device(&service.cluster, id, device.clone(), true).await?;
+    let state = service.cluster.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
     let name = &vm.spec.name;
     let reason = match vms.plug(id, vm.spec.clone(), device.clone()).await {
         Ok(()) => return Ok(index),
-        Err(HotplugError::NotAttached(reason)) => match commit_unplug(daemon, id, device).await {
+        Err(HotplugError::NotAttached(reason)) => match commit_unplug(service, id, device).await {
             Ok(_) => {
                 let reason = format!("the device was not added to VM {name}: {reason}");
                 return Err(ApiError::new(ErrorCode::HotplugFailed, reason).vm(name).hint("nothing was changed"));
@@ -122,7 +123,7 @@ async fn plug(daemon: &DaemonContext, id: VmId, device: HotpluggableDevice) -> R
 /// Rejects a NIC that either node of a pair cannot create: the secondary would find out only after discarding its
 /// standby. Without a pair, this prevents a NIC whose VLANs do not leave the owner's host.
 pub(crate) async fn check_nic_on_hosts(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     state: &ClusterState,
     vm: &Vm,
     nic: &Nic,
@@ -134,7 +135,7 @@ pub(crate) async fn check_nic_on_hosts(
     let concerns_nic = |blocker: &Blocker| [NETWORK, MTU, VLAN].contains(&blocker.about.as_str());
 
     for node in owner.into_iter().chain(secondary).map(|host| host.node) {
-        let blocker = match rpc_client::query(daemon, node, ask::CanRun(spec_with_nic.clone())).await {
+        let blocker = match peers.query(node, ask::CanRun(spec_with_nic.clone())).await {
             Some(blockers) => blockers.into_iter().find(concerns_nic).map(|blocker| blocker.what),
             None => Some("it does not respond".to_owned()),
         };
@@ -154,28 +155,28 @@ pub(crate) async fn check_nic_on_hosts(
 /// Removes a device from a local guest and then from the log, following the VM if it migrates meanwhile. Returns the
 /// log index of the change.
 async fn unplug(
-    daemon: &DaemonContext,
+    service: &VmService,
     id: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
     // Do not unplug anything whose removal would then be rejected.
-    dry_run_commands(daemon, &state, [&command(daemon, vm, device.clone(), false)])?;
+    service.cluster.dry_run(&state, [&command(&service.cluster, vm, device.clone(), false)])?;
 
     loop {
-        let failed = match release_device(daemon, id, device.clone(), action).await {
+        let failed = match release_device(service, id, device.clone(), action).await {
             Ok(index) => return Ok(index),
             Err(failed) => failed,
         };
 
         // A migration may have begun meanwhile. The guest may release the device on either host, but only its final
         // owner can commit that, so that node retries.
-        let (was_migrating, owner) = wait_for_migration(daemon, id).await;
+        let (was_migrating, owner) = wait_for_migration(&service.cluster, id).await;
         let Some(owner) = owner else { return Err(failed) };
-        if owner != daemon.identity.node() {
-            return unplug_remote(daemon, owner, id, device, action).await;
+        if owner != service.cluster.identity.node() {
+            return unplug_remote(&service.peers, owner, id, device, action).await;
         }
         // No migration explains the failure, so a retry would not help.
         if !was_migrating {
@@ -186,14 +187,14 @@ async fn unplug(
 
 /// Has the guest release a device, and commits the removal.
 async fn release_device(
-    daemon: &DaemonContext,
+    service: &VmService,
     id: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
-    let state = daemon.applied();
+    let state = service.cluster.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
-    let vms = daemon.vms().ok_or_else(starting_error)?;
+    let vms = service.local.vms().ok_or_else(starting_error)?;
 
     let force = action == HotplugAction::ForceEject;
     vms.unplug(id, vm.spec.clone(), device.clone(), force).await.map_err(|reason| {
@@ -205,25 +206,25 @@ async fn release_device(
         };
         ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has the device: {reason}")).vm(name).hint(hint)
     })?;
-    commit_unplug(daemon, id, device).await
+    commit_unplug(service, id, device).await
 }
 
 /// Commits a device's removal once the secondary's standby has dropped it too (safety rule 27).
-async fn commit_unplug(daemon: &DaemonContext, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
-    let vms = daemon.vms().ok_or_else(starting_error)?;
+async fn commit_unplug(service: &VmService, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
+    let vms = service.local.vms().ok_or_else(starting_error)?;
     let mut attempts = 0;
     loop {
-        let state = daemon.applied();
+        let state = service.cluster.applied();
         let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
         attempts += 1;
 
         // Uses the earlier generation: a later pair's standby would have the device.
-        let unplug = command(daemon, vm, device.clone(), false);
+        let unplug = command(&service.cluster, vm, device.clone(), false);
         // A standby cannot drop a device, so the secondary replaces it with one that lacks the device.
         let rebuilt = vms.rebuild_standby(id, Some(device.clone())).await;
         let standby_lacks_device = rebuilt.is_ok();
         let result = match rebuilt {
-            Ok(()) => commit(daemon, unplug).await,
+            Ok(()) => commit(&service.cluster, unplug).await,
             Err(reason) => {
                 let message = format!("the guest of VM {} has released the device, but {reason}", vm.spec.name);
                 Err(ApiError::new(ErrorCode::HotplugFailed, message).vm(&vm.spec.name).hint("run the command again"))
@@ -231,7 +232,7 @@ async fn commit_unplug(daemon: &DaemonContext, id: VmId, device: HotpluggableDev
         };
 
         // A new pair has raised the generation, and has a standby of its own. Start over with that one.
-        if result.is_err() && attempts < PAIRS_MAX && pair_changed(daemon, vm).await {
+        if result.is_err() && attempts < PAIRS_MAX && pair_changed(&service.cluster, vm).await {
             continue;
         }
 
@@ -246,22 +247,22 @@ async fn commit_unplug(daemon: &DaemonContext, id: VmId, device: HotpluggableDev
 }
 
 /// True if the VM has stayed on this node, and its pair has changed, or does so in a moment.
-async fn pair_changed(daemon: &DaemonContext, before: &Vm) -> bool {
-    let mut applied = daemon.consensus.watch();
+async fn pair_changed(cluster: &ClusterHandle, before: &Vm) -> bool {
+    let mut applied = cluster.consensus.watch();
     let next_generation =
         applied.wait_for(|view| view.state.vms.get(&before.id).is_none_or(|vm| vm.generation != before.generation));
     let timeout = Duration::from_millis(READ_TIMEOUT_MS);
     let changed = tokio::time::timeout(timeout, next_generation).await.is_ok_and(|seen| seen.is_ok());
     // A new generation with the same owner and phase means that only the pair has changed.
-    changed && daemon.applied().vms.get(&before.id).is_some_and(|vm| vm.display_phase() == before.display_phase())
+    changed && cluster.applied().vms.get(&before.id).is_some_and(|vm| vm.display_phase() == before.display_phase())
 }
 
 /// Waits until the VM is not migrating. Returns whether it was, and its owner.
-async fn wait_for_migration(daemon: &DaemonContext, id: VmId) -> (bool, Option<NodeId>) {
+async fn wait_for_migration(cluster: &ClusterHandle, id: VmId) -> (bool, Option<NodeId>) {
     // This node may not know of the migration yet. Without a quorum, local state has to do.
-    let _ = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+    let _ = cluster.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
 
-    let mut applied = daemon.consensus.watch();
+    let mut applied = cluster.consensus.watch();
     let is_migrating =
         |state: &ClusterState| state.vms.get(&id).is_some_and(|vm| vm.display_phase().migration().is_some());
     let was_migrating = is_migrating(&applied.borrow().state);
@@ -273,34 +274,34 @@ async fn wait_for_migration(daemon: &DaemonContext, id: VmId) -> (bool, Option<N
 
 /// The same as [`unplug`], by the node that runs the VM now. Boxed, because that node may have to do the same.
 fn unplug_remote(
-    daemon: &DaemonContext,
+    peers: &PeerClient,
     owner: NodeId,
     vm: VmId,
     device: HotpluggableDevice,
     action: HotplugAction,
 ) -> BoxFuture<'_, Result<u64, ApiError>> {
-    Box::pin(async move { rpc_client::hotplug(daemon, owner, vm, device, action).await })
+    Box::pin(async move { peers.hotplug(owner, vm, device, action).await })
 }
 
 /// Commits the addition or removal of a device.
 async fn commit_device(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     vm: VmId,
     device: HotpluggableDevice,
     add: bool,
 ) -> Result<u64, ApiError> {
-    let state = daemon.applied();
+    let state = cluster.applied();
     let vm = state.vms.get(&vm).ok_or_else(vm_deleted_error)?;
-    commit(daemon, command(daemon, vm, device, add)).await
+    commit(cluster, command(cluster, vm, device, add)).await
 }
 
-async fn commit(daemon: &DaemonContext, command: Command) -> Result<u64, ApiError> {
-    let (_, index) = propose(daemon, daemon.minter().next_id(), command).await?;
+async fn commit(cluster: &ClusterHandle, command: Command) -> Result<u64, ApiError> {
+    let (_, index) = cluster.propose_for_index(command).await?;
     Ok(index)
 }
 
-fn command(daemon: &DaemonContext, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
-    let incarnation = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.incarnation);
+fn command(cluster: &ClusterHandle, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
+    let incarnation = cluster.applied().nodes.get(&cluster.identity.node()).map(|node| node.incarnation);
     device_command(vm, incarnation.unwrap_or_default(), device, add)
 }
 

@@ -18,10 +18,10 @@ use pollux_vm::convergence::{MigrationForecastSample, estimate_migration};
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    api_helpers::{DaemonApiService, DownNodes, down_nodes},
-    daemon_context::DaemonContext,
+    cluster_handle::{ClusterHandle, DownNodes, down_nodes},
     monitoring::problems::lost_host,
-    peers::{rpc::ask, rpc_client},
+    peers::{rpc::ask, rpc_client::PeerClient},
+    services::VmService,
     storage::{self, StorageMigrationOptions},
 };
 
@@ -34,18 +34,18 @@ const TPM_MS: u64 = 15;
 /// Checks VMs against nodes, using one snapshot of cluster state and node health.
 #[derive(Clone, Copy)]
 pub(crate) struct MigrationPreflightChecker<'a> {
-    pub(crate) daemon: &'a DaemonContext,
+    pub(crate) peers: &'a PeerClient,
     pub(crate) state: &'a ClusterState,
     pub(crate) health: &'a NodeHealthMap,
 }
 
-impl DaemonApiService {
-    pub(crate) fn checker<'a>(
+impl VmService {
+    pub(crate) fn preflight_checker<'a>(
         &'a self,
         state: &'a ClusterState,
         health: &'a NodeHealthMap,
     ) -> MigrationPreflightChecker<'a> {
-        MigrationPreflightChecker { daemon: &self.0, state, health }
+        MigrationPreflightChecker { peers: &self.peers, state, health }
     }
 }
 
@@ -57,7 +57,7 @@ impl MigrationPreflightChecker<'_> {
         to: &Node,
         storage_options: &StorageMigrationOptions,
     ) -> Result<Vec<VolumeMigratingWithVm>, ApiError> {
-        let planning = storage::plan(self.daemon, self.state, vm, to.id, storage_options);
+        let planning = storage::plan(self.peers, self.state, vm, to.id, storage_options);
         let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
         obstacles.extend(plan.blockers);
         if obstacles.is_empty() {
@@ -86,7 +86,7 @@ impl MigrationPreflightChecker<'_> {
 
     /// Blockers on either host for running `vm` on `to`.
     pub(crate) async fn host_blockers(self, vm: &Vm, to: &Node) -> Vec<Blocker> {
-        let Self { daemon, state, health } = self;
+        let Self { peers, state, health } = self;
         let mut found = Vec::new();
         let peer_blocker = target_blocker(to, health);
         let unresponsive = peer_blocker.is_some();
@@ -110,12 +110,12 @@ impl MigrationPreflightChecker<'_> {
         }
 
         // The rest needs the target's daemon.
-        match rpc_client::query(daemon, to.id, ask::CanRun(vm.spec.clone())).await {
+        match peers.query(to.id, ask::CanRun(vm.spec.clone())).await {
             Some(blockers) => found.extend(blockers),
             None => found.push(Blocker::new("peer", format!("the daemon of {} does not respond", to.name))),
         }
         if let Some(from) = owner {
-            found.extend(uplink_blockers(daemon, &vm.spec, from, to).await);
+            found.extend(uplink_blockers(peers, &vm.spec, from, to).await);
         }
         found
     }
@@ -128,7 +128,7 @@ impl MigrationPreflightChecker<'_> {
         storage_options: &StorageMigrationOptions,
         options: Option<&MigrationOptions>,
     ) -> MigrationDryRunTargetView {
-        let planning = storage::plan(self.daemon, self.state, vm, to.id, storage_options);
+        let planning = storage::plan(self.peers, self.state, vm, to.id, storage_options);
         let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
         obstacles.extend(plan.blockers);
 
@@ -171,7 +171,7 @@ impl MigrationPreflightChecker<'_> {
             return;
         }
 
-        let held_back_ms = rpc_client::check_uplinks(self.daemon, to.id, &vm.spec).await.held_back_ms;
+        let held_back_ms = self.peers.check_uplinks(to.id, &vm.spec).await.held_back_ms;
         if held_back_ms > 0 {
             let what = format!(
                 "its bridge blocks new ports for {} s (spanning tree protocol); the migration waits for that, and the \
@@ -190,7 +190,7 @@ impl MigrationPreflightChecker<'_> {
             view.notes.push(Blocker::new("lockstep", what.to_owned()));
         }
 
-        match rpc_client::query_owner(self.daemon, from, ask::Sample(vm.id, to.id)).await {
+        match self.peers.query_owner(from, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
                 let mut forecast = forecast(sample, &options);
                 // The sample covers only memory. These devices lengthen the pause by measured amounts.
@@ -235,31 +235,31 @@ const TRANSIENT_BLOCKERS: &Remedies = &[
 ];
 
 /// Refuses a start on a node that can never run such a VM.
-pub(crate) async fn check_startable(daemon: &DaemonContext, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
-    missing_prerequisites(daemon, spec, on).await.map(drop)
+pub(crate) async fn check_startable(service: &VmService, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    missing_prerequisites(service, spec, on).await.map(drop)
 }
 
 /// Prerequisites for starting a VM that a node currently lacks. Rejects a VM that it can never run.
 pub(crate) async fn missing_prerequisites(
-    daemon: &DaemonContext,
+    service: &VmService,
     spec: &VmSpec,
     on: NodeId,
 ) -> Result<Vec<Blocker>, ApiError> {
     // A node that does not respond yields no blockers, so it does not cause a rejection.
-    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
-    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS])?;
+    let found = service.peers.query(on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(&service.cluster, spec, on, &found, &[PERMANENT_BLOCKERS])?;
     Ok(found)
 }
 
 /// Refuses a new VM that is to start on a node that lacks something for it now.
-pub(crate) async fn check_creatable(daemon: &DaemonContext, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
-    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
-    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS, TRANSIENT_BLOCKERS])
+pub(crate) async fn check_creatable(service: &VmService, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    let found = service.peers.query(on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(&service.cluster, spec, on, &found, &[PERMANENT_BLOCKERS, TRANSIENT_BLOCKERS])
 }
 
 /// Rejects a VM if any of the blockers `found` on the node is in a category listed in `remedies`.
 fn reject_if_blocked(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     spec: &VmSpec,
     on: NodeId,
     found: &[Blocker],
@@ -275,7 +275,7 @@ fn reject_if_blocked(
 
     let reason = fatal.iter().map(|(what, _)| *what).collect::<Vec<_>>().join("; ");
     let name = &spec.name;
-    let node = daemon.name_of(on);
+    let node = cluster.name_of(on);
     Err(ApiError::new(ErrorCode::HostIncompatible, format!("VM {name} cannot run on {node}: {reason}"))
         .vm(name)
         .node(node)
@@ -304,12 +304,12 @@ pub(crate) fn scheduler_blockers(
 
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
 /// `from`. A guest that is connected on neither is so by intent.
-async fn uplink_blockers(daemon: &DaemonContext, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Blocker> {
-    let cut_off_on_target = rpc_client::check_uplinks(daemon, to.id, spec).await.cut_off;
+async fn uplink_blockers(peers: &PeerClient, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Blocker> {
+    let cut_off_on_target = peers.check_uplinks(to.id, spec).await.cut_off;
     if cut_off_on_target.is_empty() {
         return Vec::new();
     }
-    let cut_off_on_source = rpc_client::check_uplinks(daemon, from.id, spec).await.cut_off;
+    let cut_off_on_source = peers.check_uplinks(from.id, spec).await.cut_off;
     let lost = cut_off_on_target.into_iter().filter(|(bridge, _)| !cut_off_on_source.contains_key(bridge));
     lost.map(|(_, reason)| Blocker::new("network", reason)).collect()
 }

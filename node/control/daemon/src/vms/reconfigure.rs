@@ -1,28 +1,27 @@
 //! API handlers that modify existing VMs and volumes.
 
 use pollux_api::{
-    AcceptStaleReplicaRequest, ApiError, ApplyVm, CreateNic, EjectIso, ErrorCode, Firmware, GrowVm, InsertIso,
-    NodeView, PlanDevices, PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
+    ApiError, CreateNic, EjectIso, ErrorCode, Firmware, GrowVm, InsertIso, RestartVm, SetVm, VmDefinition, VmView,
 };
-use pollux_http::{Changes, Storage as _};
 use pollux_state::{
-    ClusterState, Command, VmCommand, VolumeCommand,
-    annotations::AnnotationChange,
+    ClusterState, Command, VmCommand,
     disk_layout::DiskLayoutChange,
     feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
-    id::{Generation, Incarnation, MacAddr, VmId},
+    id::{Incarnation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, check_host_paths, dry_run_commands, refusal_error},
+    api_errors::refusal_error,
+    host_paths::check_host_paths,
     monitoring::problems::lost_host,
     name_lookup::find_vm,
     peers::rpc::HotplugAction,
+    services::VmService,
     storage::{
-        find_replica, find_volume,
+        find_volume,
         nvram::{FIRMWARE, PlannedNvramVolume, TPM, check_nvram_options, with_nvram},
     },
     vms::{
@@ -32,15 +31,13 @@ use crate::{
         migration_preflight,
         revisions_and_dry_runs::definition,
         scheduling,
-        spec_conversions::{
-            boot_order_from_api, buses_from_api, change_from_api, nic_model_from_api, nic_view, tags_from_api,
-        },
+        spec_conversions::{boot_order_from_api, buses_from_api, change_from_api, nic_model_from_api, nic_view},
     },
 };
 
-impl Changes for DaemonApiService {
-    async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+impl VmService {
+    pub(crate) async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
         if !update.new_nvram.is_empty() {
             // Do not create volumes for a change that would then be rejected.
@@ -50,41 +47,29 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(&update.name).await
     }
 
-    async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
-        let state = self.applied();
+    pub(crate) async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
+        let state = self.cluster.applied();
         Ok(definition(&state, find_vm(&state, name)?))
     }
 
-    async fn vm_definitions(&self) -> Result<Vec<VmDefinition>, ApiError> {
-        let state = self.applied();
+    pub(crate) async fn vm_definitions(&self) -> Result<Vec<VmDefinition>, ApiError> {
+        let state = self.cluster.applied();
         pollux_http::blocking(move || {
             state.vms.values().filter(|vm| crate::visibility::vm(vm)).map(|vm| definition(&state, vm)).collect()
         })
         .await
     }
 
-    async fn apply_vm(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
-        Box::pin(self.apply_definition(name, request)).await
-    }
-
-    async fn plan_vm(&self, request: PlanVm) -> Result<VmPlan, ApiError> {
-        Box::pin(self.plan_new_vm(request)).await
-    }
-
-    async fn plan_devices(&self, name: &str, request: PlanDevices) -> Result<VmPlan, ApiError> {
-        Box::pin(self.plan_device_changes(name, request)).await
-    }
-
-    async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let nic = self.build_nic(request, None)?;
         self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
 
-    async fn grow_vm(&self, name: &str, request: GrowVm) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn grow_vm(&self, name: &str, request: GrowVm) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let from = vm.spec.size();
         let to = VmSize {
@@ -101,24 +86,24 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn remove_nic(&self, name: &str, mac: &str) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn remove_nic(&self, name: &str, mac: &str) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let nic = device_resolution::find_nic(vm, mac)?;
         self.change_device(vm, nic, HotplugAction::Remove).await?;
         self.vm_view_by_name(name).await
     }
 
-    async fn insert_iso(&self, name: &str, request: InsertIso) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn insert_iso(&self, name: &str, request: InsertIso) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let iso = device_resolution::iso_to_insert(&state, vm, &request.volume)?;
         self.change_device(vm, iso, HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
 
-    async fn eject_iso(&self, name: &str, request: EjectIso) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn eject_iso(&self, name: &str, request: EjectIso) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let action = if request.force { HotplugAction::ForceEject } else { HotplugAction::Remove };
         let iso = device_resolution::find_iso(&state, vm, &request.volume)?;
@@ -126,81 +111,18 @@ impl Changes for DaemonApiService {
         self.vm_view_by_name(name).await
     }
 
-    async fn accept_replica(&self, name: &str, request: AcceptStaleReplicaRequest) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let volume = find_volume(&state, name)?;
-        let replica = find_replica(&state, volume, &request.from)?;
-
-        // Continuing with a stale replica loses writes. The log accepts that only for the generation and the version of
-        // the in-sync set that the operator saw.
-        let AcceptStaleReplicaRequest { operator, generation, version, .. } = request;
-        let expect = Generation(generation);
-        let command = VolumeCommand::AcceptReplica { volume: volume.id, replica, expect, version, operator };
-        self.propose(command.into()).await?;
-        self.volume(name).await
-    }
-
-    async fn give_key(&self, node: &str) -> Result<NodeView, ApiError> {
-        self.copy_ca_key_to(node).await
-    }
-
-    async fn bulk_action(&self, request: pollux_api::BulkAction) -> Result<Vec<pollux_api::BulkResult>, ApiError> {
-        Box::pin(self.act_on_each(request)).await
-    }
-
-    async fn restart_vm(&self, name: &str, request: RestartVm) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn restart_vm(&self, name: &str, request: RestartVm) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         // A host that is down cannot restart the guest, so the request would only wait.
-        if let Some(problem) = lost_host(&state, vm, &self.down().await) {
+        if let Some(problem) = lost_host(&state, vm, &self.cluster.down_nodes().await) {
             return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).hint(problem.todo));
         }
 
         // Pending settings (`next`) take effect now. The guest is not stopped if it could not start with them.
         self.check_restartable(vm, vm.next.as_deref().unwrap_or(&vm.spec)).await?;
-        self.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
+        self.cluster.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
         self.vm_view_by_name(name).await
-    }
-
-    async fn set_volume(&self, name: &str, request: SetVolume) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let volume = find_volume(&state, name)?;
-
-        let mut commands: Vec<Command> = Vec::new();
-        if let Some(wanted) = request.replicas {
-            commands.push(self.replica_count_command(&state, volume, wanted).await?);
-        }
-        if let Some(serial) = request.serial {
-            commands.push(VolumeCommand::SetSerial { volume: volume.id, serial }.into());
-        }
-        let change = AnnotationChange {
-            tags: request.tags.as_deref().map(tags_from_api),
-            managed_by: request.managed_by,
-            ..AnnotationChange::default()
-        };
-        if change != AnnotationChange::default() {
-            commands.push(VolumeCommand::AnnotateVolume { volume: volume.id, change }.into());
-        }
-        if commands.is_empty() {
-            return Err(ApiError::invalid("the request changes nothing")
-                .volume(name)
-                .hint("give `serial`, `replicas` or `tags`"));
-        }
-
-        // Dry-run all commands, so that none runs if the last would be rejected.
-        dry_run_commands(&self.0, &state, &commands)?;
-        for command in commands {
-            self.propose(command).await?;
-        }
-        self.volume(name).await
-    }
-
-    async fn rename_volume(&self, name: &str, request: RenameVolume) -> Result<VolumeView, ApiError> {
-        let volume = find_volume(&*self.state().await, name)?.id;
-        self.propose(VolumeCommand::RenameVolume { volume, name: request.name.clone() }.into())
-            .await
-            .map_err(|error| error.volume(name))?;
-        self.volume(&request.name).await
     }
 }
 
@@ -227,7 +149,7 @@ impl ValidatedVmUpdate {
     }
 }
 
-impl DaemonApiService {
+impl VmService {
     /// Validates a change. A `conditional` one commits only if the VM's settings are still those in `state`.
     pub(crate) async fn check_update(
         &self,
@@ -255,10 +177,10 @@ impl DaemonApiService {
             // Toggling Secure Boot replaces the variables. The old volume may still have the default name.
             let plan_volume =
                 if current.firmware().is_some() { PlannedNvramVolume::replacement } else { PlannedNvramVolume::new };
-            nvram.push(plan_volume(FIRMWARE, state, &next, &self.down().await)?);
+            nvram.push(plan_volume(FIRMWARE, state, &next, &self.cluster.down_nodes().await)?);
         }
         if tpm && next.tpm().is_none() {
-            nvram.push(PlannedNvramVolume::new(TPM, state, &next, &self.down().await)?);
+            nvram.push(PlannedNvramVolume::new(TPM, state, &next, &self.cluster.down_nodes().await)?);
         }
 
         let full_spec = with_nvram(&next, nvram.iter().map(|volume| volume.kind));
@@ -274,11 +196,11 @@ impl DaemonApiService {
         state: &ClusterState,
         update: &ValidatedVmUpdate,
     ) -> Result<ClusterState, ApiError> {
-        self.simulate_with(state, &update.new_nvram, |created| update.command(created))
+        self.volumes.simulate_with_nvram(state, &update.new_nvram, |created| update.command(created))
     }
 
     pub(crate) async fn commit_update(&self, update: &ValidatedVmUpdate) -> Result<(), ApiError> {
-        self.propose_with_nvram(&update.new_nvram, |created| update.command(created)).await?;
+        self.volumes.propose_with_nvram(&update.new_nvram, |created| update.command(created)).await?;
         // Turning lockstep off ends the pair a moment later. The user's next request must not race with that.
         if update.change.protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {
             self.wait_unpaired(update.vm).await;
@@ -295,14 +217,14 @@ impl DaemonApiService {
             let additional = VmSpec { memory_mib: to.memory_mib - from.memory_mib, ..vm.spec.clone() };
             let (owner, secondary) = vm.owner_and_secondary();
             for host in owner.into_iter().chain(secondary) {
-                migration_preflight::check_startable(&self.0, &additional, host.node).await?;
+                migration_preflight::check_startable(self, &additional, host.node).await?;
             }
         }
 
         if state.level < LARGE_GUESTS_SINCE {
             // An older owner could not even decode the request.
             let command = device_command(vm, Incarnation::default(), HotpluggableDevice::Growth { from, to }, true);
-            dry_run_commands(&self.0, state, [&command])?;
+            self.cluster.dry_run(state, [&command])?;
         }
         Ok(())
     }
@@ -312,7 +234,7 @@ impl DaemonApiService {
     fn with_reset_size_hint(&self, before: &Vm, error: ApiError) -> ApiError {
         let next_size = |vm: &Vm| vm.next.as_deref().unwrap_or(&vm.spec).size();
         let was_reset = |now: &Vm| now.spec.size() == before.spec.size() && next_size(now) != next_size(before);
-        if !self.applied().vms.get(&before.id).is_some_and(was_reset) {
+        if !self.cluster.applied().vms.get(&before.id).is_some_and(was_reset) {
             return error;
         }
         let name = &before.spec.name;
@@ -325,7 +247,7 @@ impl DaemonApiService {
         let VmOwnershipPhase::Running { owner } = vm.phase else { return Ok(()) };
         // The VM frees its current memory before it restarts.
         let more = VmSpec { memory_mib: next.memory_mib.saturating_sub(vm.spec.memory_mib), ..next.clone() };
-        migration_preflight::check_startable(&self.0, &more, owner.node).await
+        migration_preflight::check_startable(self, &more, owner.node).await
     }
 
     /// Converts a request into a change of `current`, resolving names and defaults. `None` leaves a setting as it is.
@@ -397,19 +319,10 @@ impl DaemonApiService {
         Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected: false, model })
     }
 
-    /// Records the site that manages a new volume, if any.
-    pub(crate) async fn set_managed_by(&self, volume: pollux_state::id::VolumeId, site: &str) -> Result<(), ApiError> {
-        if site.is_empty() {
-            return Ok(());
-        }
-        let change = AnnotationChange { managed_by: Some(site.to_owned()), ..AnnotationChange::default() };
-        self.propose(VolumeCommand::AnnotateVolume { volume, change }.into()).await.map(drop)
-    }
-
     /// A locally administered address in QEMU's range; the cluster rejects duplicates.
     pub(crate) fn new_mac(&self) -> MacAddr {
         let mut tail = [0; 3];
-        self.0.minter().fill(&mut tail);
+        self.cluster.ids.fill(&mut tail);
         MacAddr([0x52, 0x54, 0x00, tail[0], tail[1], tail[2]])
     }
 }

@@ -9,10 +9,7 @@ use pollux_state::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    daemon_context::DaemonContext,
-    peers::{rpc::ask, rpc_client},
-};
+use crate::{peers::rpc::ask, services::VmService};
 
 /// Interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,23 +27,23 @@ fn is_wanted(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
 }
 
 /// Frees retained memory that is no longer needed. Never returns.
-pub(crate) async fn sweep(daemon: &DaemonContext) {
+pub(crate) async fn sweep(service: &VmService) {
     loop {
         sleep(SWEEP_INTERVAL).await;
-        let state = daemon.applied();
-        let node = daemon.identity.node();
-        daemon.host.sweep_retained_memory(&|vm| is_wanted(&state, vm, node));
+        let state = service.cluster.applied();
+        let node = service.cluster.identity.node();
+        service.local.hypervisor.sweep_retained_memory(&|vm| is_wanted(&state, vm, node));
     }
 }
 
 /// `None` without retained memory of `vm`; otherwise whether its owner responds to this node.
-pub(crate) async fn local_status(daemon: &DaemonContext, vm: VmId) -> Option<bool> {
-    let owner = daemon.applied().vms.get(&vm)?.phase.owner()?;
-    if !daemon.host.has_retained_memory(vm) {
+pub(crate) async fn local_status(service: &VmService, vm: VmId) -> Option<bool> {
+    let owner = service.cluster.applied().vms.get(&vm)?.phase.owner()?;
+    if !service.local.hypervisor.has_retained_memory(vm) {
         return None;
     }
 
     // The request only serves as a ping.
-    let response = timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::RejectedRequests)).await;
+    let response = timeout(OWNER_TIMEOUT, service.peers.query(owner.node, ask::RejectedRequests)).await;
     Some(matches!(response, Ok(Some(_))))
 }

@@ -8,17 +8,13 @@ use pollux_api::{
 use pollux_state::{ClusterState, Refusal, feature_level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
-use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
-    name_lookup::find_vm,
-    vms::spec_conversions::spec_to_api,
-};
+use crate::{api_errors::refusal_error, name_lookup::find_vm, services::VmService, vms::spec_conversions::spec_to_api};
 
-impl DaemonApiService {
+impl VmService {
     /// Changes a VM to match a complete definition (`spec`) or single settings (`set`), or only plans that. A
     /// `revision` is a digest of the definition that the caller saw, and protects others' changes since then.
     pub(crate) async fn apply_definition(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let before = definition(&state, vm);
         if request.revision.as_ref().is_some_and(|revision| *revision != before.revision) {
@@ -51,17 +47,17 @@ impl DaemonApiService {
         if installer {
             vm.apply_installer_defaults();
         }
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let name = vm.name.clone();
         let mut boot_disk = None;
         // The boot disk does not exist yet, so a stand-in with the VM's name is added to a copy of the state.
         if new_disk {
-            boot_disk = Some(self.placeholder_disk(&state, &vm, pools).await?);
+            boot_disk = Some(self.volumes.placeholder_disk(&state, &vm, pools).await?);
             vm.volumes.insert(0, name.clone());
         }
 
         let CreateVm { limits, priority, .. } = vm;
-        let new = Box::pin(self.validate_new_vm(&dry_run_commands(&self.0, &state, &boot_disk)?, vm)).await?;
+        let new = Box::pin(self.validate_new_vm(&self.cluster.dry_run(&state, &boot_disk)?, vm)).await?;
         new.check_caps(limits, priority)?;
         let waits_for = self.missing_prerequisites(&new).await?.unwrap_or_default();
         Ok(VmPlan { revision: None, waits_for, ..plan(&state, &new.result, &name)? })

@@ -3,18 +3,15 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{
-    ApiError, BalanceVmsRequest, ClusterSettingsView, DrainNode, DrainPlan, ErrorCode, HealingView,
-    LoadBalancePlanView, MigrateVm, NodeView, PlannedBalanceMigration, SetClusterSettings, SetHaRestartMode,
-    SetNodeLabelsRequest, SetNodeRack, SetVmAffinity, Subjects, VmDrainPlanView, VmView,
+    ApiError, BalanceVmsRequest, DrainPlan, ErrorCode, LoadBalancePlanView, MigrateVm, PlannedBalanceMigration,
+    SetVmAffinity, Subjects, VmDrainPlanView, VmView,
 };
 use pollux_healing::balance::{BalanceMode, BalanceStep, Balancer};
-use pollux_http::{Cluster as _, Hosts};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, VmCommand,
     feature_level::{HEALING_SINCE, SUCCESSORS_SINCE},
-    ha_settings::HaRestartOverrides,
     id::{NodeId, VmId},
-    node::{DrainSpec, Node},
+    node::Node,
     operation::VolumeMigratingWithVm,
     placement::{PlacementBlocker, PlacementBlockerKind, VmScheduler, VmToPlace, by_priority, candidate_has_replicas},
     vm::{AffinityRules, Vm},
@@ -22,11 +19,11 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::{DaemonApiService, down_nodes},
-    healing::settings,
+    cluster_handle::down_nodes,
     name_list_format::format_names,
     name_lookup::{find_host, find_node, find_vm},
     nodes::dead_host_problems,
+    services::VmService,
     storage,
     vms::{
         migration_preflight::{MigrationPreflightChecker, TARGETS_MAX},
@@ -152,9 +149,9 @@ impl MigrationPreflightChecker<'_> {
     }
 }
 
-impl DaemonApiService {
+impl VmService {
     /// Checks that all VMs of a node except `without` could leave it now.
-    async fn check_drainable(&self, name: &str, without: &[String]) -> Result<(), ApiError> {
+    pub(crate) async fn check_drainable(&self, name: &str, without: &[String]) -> Result<(), ApiError> {
         let plan = self.drain_plan(name).await?;
         let mut vms = Vec::new();
         let mut reasons = Vec::new();
@@ -187,13 +184,11 @@ impl DaemonApiService {
             flags.join(" ")
         )))
     }
-}
 
-impl Hosts for DaemonApiService {
     /// Plans where each VM of a node would go, and what its absence would cost. Changes nothing.
-    async fn drain_plan(&self, name: &str) -> Result<DrainPlan, ApiError> {
-        let state = self.state().await;
-        let health = self.health().await;
+    pub(crate) async fn drain_plan(&self, name: &str) -> Result<DrainPlan, ApiError> {
+        let state = self.cluster.current_state().await;
+        let health = self.cluster.health().await;
         let node = find_node(&state, name)?;
 
         let mut scheduler = VmScheduler::new(&state, down_nodes(health.as_ref()));
@@ -205,7 +200,7 @@ impl Hosts for DaemonApiService {
             // A VM that is already migrating, or queued for it, keeps its target.
             let to = match scheduler.destination(vm.id) {
                 Some(to) => Ok(to),
-                None => self.checker(&state, &health).choose_target(&scheduler, vm, node.id).await,
+                None => self.preflight_checker(&state, &health).choose_target(&scheduler, vm, node.id).await,
             };
             if let Ok(to) = to {
                 // The next VMs are placed as if this one had migrated.
@@ -234,7 +229,7 @@ impl Hosts for DaemonApiService {
 
         let mut pairs = Vec::new();
         for vm in paired {
-            pairs.push(self.checker(&state, &health).drain_effect_on_pair(vm, node).await);
+            pairs.push(self.preflight_checker(&state, &health).drain_effect_on_pair(vm, node).await);
         }
         let mut notes = drain_warnings(&state, node, pairs);
         let interrupted = interrupted_vms(&state, node.id);
@@ -245,104 +240,21 @@ impl Hosts for DaemonApiService {
         Ok(DrainPlan { node: node.name.clone(), fits, steps, notes, interrupted, todo })
     }
 
-    async fn drain_node(&self, name: &str, request: DrainNode) -> Result<NodeView, ApiError> {
-        let state = self.state().await;
-        let node = find_node(&state, name)?.id;
-        let without = request.without.iter().map(|name| find_vm(&state, name).map(|vm| vm.id));
-        let without: BTreeSet<VmId> = without.collect::<Result<_, _>>()?;
-        self.check_drainable(name, &request.without).await?;
-
-        let deadline = request.within_s.map(|within| self.0.wall.now().saturating_add(within.saturating_mul(1000)));
-        // Only the leader sets `over`, when the deadline has passed.
-        let options = DrainSpec { reason: request.reason, deadline, without, over: None, replicas: request.replicas };
-        self.propose(Command::DrainNode { node, drain: Some(options) }).await?;
-        self.node(name).await
-    }
-
-    async fn undrain_node(&self, name: &str) -> Result<NodeView, ApiError> {
-        let node = find_node(&*self.state().await, name)?.id;
-        self.propose(Command::DrainNode { node, drain: None }).await?;
-        self.node(name).await
-    }
-
-    async fn label_node(&self, name: &str, request: SetNodeLabelsRequest) -> Result<NodeView, ApiError> {
-        let node = find_node(&*self.state().await, name)?.id;
-        self.propose(Command::LabelNode { node, labels: request.labels.into_iter().collect() }).await?;
-        self.node(name).await
-    }
-
-    async fn place_vm(&self, name: &str, request: SetVmAffinity) -> Result<VmView, ApiError> {
-        let state = self.state().await;
+    pub(crate) async fn place_vm(&self, name: &str, request: SetVmAffinity) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?.id;
         let placement = placement(&state, request)?;
-        self.propose(VmCommand::Place { vm, placement }.into()).await?;
+        self.cluster.propose(VmCommand::Place { vm, placement }.into()).await?;
         self.vm_view_by_name(name).await
     }
 
-    /// Pauses automatic restarts, or allows them although many nodes are unresponsive at once (a storm).
-    async fn set_healing(&self, request: SetHaRestartMode) -> Result<HealingView, ApiError> {
-        let now = self.0.wall.now();
-        // The log stores deadlines. An omitted duration becomes 0, which ends that override.
-        let until = |time: Option<u64>| time.map_or(0, |seconds| now.saturating_add(seconds.saturating_mul(1000)));
-        let healing = HaRestartOverrides {
-            paused_until: until(request.pause_s),
-            despite_storm_until: until(request.despite_storm_s),
-        };
-        self.propose(Command::SetHealing { healing }).await?;
-        Ok(settings::pause_view(healing, now))
-    }
-
-    async fn settings(&self) -> Result<ClusterSettingsView, ApiError> {
-        Ok(settings::view(&self.applied(), self.0.wall.now()))
-    }
-
-    async fn set_settings(&self, request: SetClusterSettings) -> Result<ClusterSettingsView, ApiError> {
-        self.propose(settings::command(&*self.state().await, &request)?).await?;
-        self.settings().await
-    }
-
-    async fn cluster_shutdown(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
-        Ok(self.shutdown_view().await)
-    }
-
-    async fn shut_down_cluster(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
-        self.propose(Command::ShutDownCluster {}).await?;
-        Ok(self.shutdown_view().await)
-    }
-
-    async fn start_cluster(&self) -> Result<pollux_api::ClusterShutdownView, ApiError> {
-        self.end_shutdown().await?;
-        Ok(self.shutdown_view().await)
-    }
-
-    async fn add_link(&self, name: &str, request: pollux_api::AddNodeLink) -> Result<NodeView, ApiError> {
-        let state = self.state().await;
-        let command = self.link_command(&state, find_node(&state, name)?, &request).await?;
-        self.propose(command).await?;
-        self.node(name).await
-    }
-
-    async fn remove_link(&self, name: &str, number: &str) -> Result<NodeView, ApiError> {
-        let node = find_node(&*self.state().await, name)?.id;
-        let number =
-            number.parse().map_err(|_| ApiError::invalid(format!("{number:?} is not the number of a link")))?;
-        self.propose(Command::SetLink { node, number, link: None }).await?;
-        self.node(name).await
-    }
-
-    async fn set_rack(&self, name: &str, request: SetNodeRack) -> Result<NodeView, ApiError> {
-        let node = find_node(&*self.state().await, name)?.id;
-        self.propose(Command::SetRack { node, rack: request.rack }).await?;
-        self.node(name).await
-    }
-
     /// Plans migrations that even out the load, and starts the first `request.begin` of them.
-    async fn balance(&self, request: BalanceVmsRequest) -> Result<LoadBalancePlanView, ApiError> {
-        let state = self.state().await;
-        let health = self.health().await;
-        let mut seen = self.observations(&health);
-        self.add_storage(&state, &self.pool_reports(&state, &seen).await, &mut seen).await;
-        let load = self.measure_cpu(&state, &seen).await;
+    pub(crate) async fn balance(&self, request: BalanceVmsRequest) -> Result<LoadBalancePlanView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let health = self.cluster.health().await;
+        let mut seen = self.healing.observations(&health);
+        self.healing.add_storage_observations(&state, &self.healing.pool_reports(&state, &seen).await, &mut seen).await;
+        let load = self.healing.measure_cpu(&state, &seen).await;
         let steps: Vec<BalanceStep> =
             Balancer::new(&state, &seen, &load, BalanceMode::Requested).take(BALANCE_MAX).collect();
 
@@ -377,7 +289,7 @@ impl Hosts for DaemonApiService {
         if request.finish
             && !moves.is_empty()
             && state.level >= HEALING_SINCE
-            && let (_, ApplyOutcome::Accepted(op)) = self.propose(Command::BeginBalance {}).await?
+            && let (_, ApplyOutcome::Accepted(op)) = self.cluster.propose(Command::BeginBalance {}).await?
         {
             operation = Some(op.to_string());
         }

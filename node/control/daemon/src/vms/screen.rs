@@ -11,23 +11,18 @@ mod relay_framing;
 mod server;
 mod viewer;
 
-use std::sync::Arc;
-
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::console::Duplex;
 use pollux_link::{RecvStream, SendStream};
 use pollux_state::vm::Vm;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
-
-use crate::{
-    api_helpers::{reject_on_witness, starting_error},
-    daemon_context::DaemonContext,
-};
 use relay_framing::{PIPE_BYTES, ScreenRequest};
 
+use crate::{api_errors::starting_error, services::ConsoleService};
+
 /// Attaches to the screen of a VM, on any node.
-pub(crate) fn open(daemon: &Arc<DaemonContext>, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {
-    reject_on_witness(daemon, "open the screen of a VM")?;
+pub(crate) fn open(service: &ConsoleService, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {
+    service.cluster.reject_on_witness("open the screen of a VM")?;
     if !viewer::has_screen(vm) {
         let name = &vm.spec.name;
         let hint = format!(
@@ -37,16 +32,16 @@ pub(crate) fn open(daemon: &Arc<DaemonContext>, vm: &Vm) -> Result<Box<dyn Duple
         return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} has no screen")).vm(name).hint(hint));
     }
 
-    let vms = daemon.vms().ok_or_else(starting_error)?;
+    let vms = service.local.vms().ok_or_else(starting_error)?;
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-    vms.spawn(viewer::follow(daemon.clone(), vm.id, theirs));
+    vms.spawn(viewer::follow(service.clone(), vm.id, theirs));
     Ok(Box::new(ours))
 }
 
 /// Serves a screen that another daemon asks for.
-pub(crate) async fn serve_peer(daemon: Arc<DaemonContext>, header: &[u8], recv: RecvStream, send: SendStream) {
+pub(crate) async fn serve_peer(service: ConsoleService, header: &[u8], recv: RecvStream, send: SendStream) {
     match cbor_record::decode::<ScreenRequest>(header, EncodedSizeLimit::Control) {
-        Ok(ScreenRequest { vm }) => server::serve(daemon, vm, Box::new(tokio::io::join(recv, send))).await,
+        Ok(ScreenRequest { vm }) => server::serve(service, vm, Box::new(tokio::io::join(recv, send))).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a screen"),
     }
 }

@@ -14,9 +14,9 @@ use pollux_state::{
 };
 
 use crate::{
-    api_helpers::DaemonApiService,
     name_lookup::find_vm,
-    peers::{rpc::ask, rpc_client},
+    peers::rpc::ask,
+    services::VmService,
     storage,
     vms::migration_preflight::{MigrationPreflightChecker, TARGETS_MAX},
 };
@@ -44,13 +44,13 @@ pub(crate) async fn plan_replacement<'a>(
     vm: &Vm,
     from: NodeId,
 ) -> Option<(&'a Node, Vec<VolumeMigratingWithVm>)> {
-    let MigrationPreflightChecker { daemon, state, .. } = checker;
+    let MigrationPreflightChecker { peers, state, .. } = checker;
     // This plan is for nodes that lack the VM's volumes, so the replicas on `from` migrate there.
     let lacking =
         placement::secondary_candidates(state, vm).into_iter().filter(|node| !state.has_replicas_on(&vm.spec, node.id));
     for node in lacking.take(TARGETS_MAX).collect::<Vec<_>>() {
         if checker.host_blockers(vm, node).await.is_empty() {
-            let plan = storage::plan_for_secondary(daemon, state, vm, from, node.id).await;
+            let plan = storage::plan_for_secondary(peers, state, vm, from, node.id).await;
             if plan.blockers.is_empty() {
                 return Some((node, plan.migrations));
             }
@@ -59,21 +59,21 @@ pub(crate) async fn plan_replacement<'a>(
     None
 }
 
-impl DaemonApiService {
+impl VmService {
     /// Starts copying `vm` to the best other node, to replace its secondary. Does nothing if that is already under way.
     pub(crate) async fn begin_successor(&self, state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
         if vm.successor.is_some_and(|successor| successor.of == PairRole::Secondary) {
             return Ok(());
         }
 
-        let health = self.health().await;
+        let health = self.cluster.health().await;
         let mut first_reason = None;
         for node in placement::secondary_candidates(state, vm).into_iter().take(TARGETS_MAX) {
-            let blockers = secondary_blockers(self.checker(state, &health), vm, node).await;
+            let blockers = secondary_blockers(self.preflight_checker(state, &health), vm, node).await;
             let Some(blocker) = blockers.into_iter().next() else {
                 // If the VM has an established secondary, that one protects it until this node replaces it.
                 let begin = VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id };
-                return self.propose(begin.into()).await.map(drop);
+                return self.cluster.propose(begin.into()).await.map(drop);
             };
             first_reason.get_or_insert(blocker.what);
         }
@@ -89,7 +89,7 @@ impl DaemonApiService {
     /// Waits until `vm` has no secondary, so that the next request does not race with the end of the pair. If the owner
     /// is gone, the pair remains: the secondary takes over first.
     pub(crate) async fn wait_unpaired(&self, vm: VmId) {
-        let mut applied = self.0.consensus.watch();
+        let mut applied = self.cluster.consensus.watch();
         let alone = applied.wait_for(|view| view.state.vms.get(&vm).is_none_or(|vm| vm.pair.is_none()));
         // The requested protection is committed either way.
         let _ = tokio::time::timeout(Duration::from_millis(UNPAIR_TIMEOUT_MS), alone).await;
@@ -97,15 +97,15 @@ impl DaemonApiService {
 
     /// Performs a lockstep dry run.
     pub(crate) async fn lockstep_dry_run(&self, name: &str) -> Result<LockstepPreflight, ApiError> {
-        let state = self.state().await;
-        let health = self.health().await;
+        let state = self.cluster.current_state().await;
+        let health = self.cluster.health().await;
         let vm = find_vm(&state, name)?;
         let refused = state.check_lockstep(&vm.spec).err();
         let obstacles: Vec<Blocker> =
             refused.map(|refusal| Blocker::new("cluster", refusal.to_string())).into_iter().collect();
 
         let candidates = placement::secondary_candidates(&state, vm);
-        let checker = self.checker(&state, &health);
+        let checker = self.preflight_checker(&state, &health);
         let checks = candidates.iter().map(|node| self::secondary_blockers(checker, vm, node));
         let blockers = futures::future::join_all(checks).await;
         let mut best = None;
@@ -126,7 +126,7 @@ impl DaemonApiService {
             // depends on.
             _ if vm.pair.is_some() => (None, Some(already_paired_note(&state, vm))),
             (Some(owner), Some(node)) => {
-                match rpc_client::query_owner(&self.0, owner, ask::ForecastLockstep(vm.id, node.id)).await {
+                match self.peers.query_owner(owner, ask::ForecastLockstep(vm.id, node.id)).await {
                     Ok(epochs) => (Some(forecast(node, epochs)), None),
                     Err(error) => (None, Some(error.to_string())),
                 }

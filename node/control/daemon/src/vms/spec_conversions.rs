@@ -14,7 +14,7 @@ use pollux_state::{
     vm_limits::VmLimits,
 };
 
-use crate::api_helpers::refusal_error;
+use crate::api_errors::refusal_error;
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
 pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {

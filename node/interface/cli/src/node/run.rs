@@ -1,4 +1,4 @@
-//! Arguments of `pollux node run`, which the daemon's code implements ([`DaemonContext`](crate::DaemonContext)).
+//! Arguments of `pollux node run`, which the package `pollux-daemon` implements.
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 

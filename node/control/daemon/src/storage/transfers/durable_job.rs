@@ -2,13 +2,13 @@
 //!
 //! A job restarts from the beginning. Its file may have changed in between, and a resumed copy would mix two versions.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pollux_api::{
     ApiError, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
     ImportVolume, InstallVm, TransferKind, UserView,
 };
-use pollux_http::caller::{self, run_as, with_caller};
+use pollux_http::caller::{self, inherit_caller, run_as};
 use pollux_state::{
     Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX,
     text_sanitizing::sanitize,
@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{blocking, export_file, finish_transfer};
 use crate::{
-    api_helpers::{DaemonApiService, propose},
     jobs::{TransferProgress, display_paths},
+    services::TransferService,
 };
 
 /// Interval between attempts to commit the start or the end of a job.
@@ -109,7 +109,7 @@ fn title(view: &ImportExportJobView) -> String {
     }
 }
 
-impl DaemonApiService {
+impl TransferService {
     /// Validates a request, and starts its job.
     pub(crate) async fn start_transfer(&self, request: TransferRequest) -> Result<ImportExportJobView, ApiError> {
         self.validate_and_launch(request.clone(), PendingJob::New(request)).await
@@ -137,7 +137,7 @@ impl DaemonApiService {
             TransferRequest::StreamedVm(request) => (Vec::new(), Box::pin(self.receive_vm(*request, job)).await),
             TransferRequest::StreamedImage(request) => (Vec::new(), Box::pin(self.receive_image(request, job)).await),
         };
-        self.0.uploads.discard_on_error(paths, started).await
+        self.uploads.discard_on_error(paths, started).await
     }
 
     /// Records a validated job, and runs `work` in the background.
@@ -147,7 +147,7 @@ impl DaemonApiService {
         total_bytes: u64,
         work: impl FnOnce(Self, TransferProgress) -> F + Send + 'static,
     ) -> Result<ImportExportJobView, ApiError> {
-        let worker = self.worker()?;
+        let worker = self.local.require_volumes()?;
         let (id, reporter, start) = match job {
             // The log has a restarted job already, so it needs no start entry.
             PendingJob::Restarted(id, reporter) => (Some(id), reporter, None),
@@ -159,21 +159,21 @@ impl DaemonApiService {
         reporter.send_modify(|view| view.total_bytes = total_bytes);
         let view = reporter.borrow().clone();
 
-        let api = Self(Arc::clone(&self.0));
+        let service = self.clone();
         let (recorded, is_recorded) = tokio::sync::oneshot::channel();
         // In the task, so that a client that disconnects cannot leave a recorded job that nobody runs.
-        worker.spawn_task(with_caller(async move {
+        worker.spawn_task(inherit_caller(async move {
             let mut result = match start {
-                Some(JobStart { id, title, request }) => api.record_start(id, title, request).await,
+                Some(JobStart { id, title, request }) => service.record_start(id, title, request).await,
                 None => Ok(()),
             };
             // The client may be gone.
             let _ = recorded.send(result.clone());
 
             if result.is_ok() {
-                result = Box::pin(work(Self(Arc::clone(&api.0)), reporter.clone())).await;
+                result = Box::pin(work(service.clone(), reporter.clone())).await;
             }
-            api.finish_job(id, &reporter, result).await;
+            service.finish_job(id, &reporter, result).await;
         }));
 
         // The reply waits for the log, so a recorded job that the client has seen start survives a restart of the
@@ -186,17 +186,17 @@ impl DaemonApiService {
     /// Gives a new job its number and its reporter. Returns no entry if the log cannot hold the job, which then runs
     /// all the same, and ends with this daemon.
     fn register_job(&self, request: TransferRequest) -> Result<(TransferProgress, Option<JobStart>), ApiError> {
-        let mut record = JobRecord { number: 0, started: self.0.wall.now(), user: caller::current(), request };
+        let mut record = JobRecord { number: 0, started: self.cluster.wall.now(), user: caller::current(), request };
         // Jobs of earlier daemons keep their numbers when they restart.
         let highest_in_log = self.own_job_records().map(|record| record.number).max();
-        let reporter = self.0.transfers.begin(record.view(), highest_in_log.unwrap_or_default())?;
+        let reporter = self.jobs.begin(record.view(), highest_in_log.unwrap_or_default())?;
         record.number = reporter.borrow().id;
 
         // Older nodes do not know job entries, and the log limits the size of a request.
-        let log_has_jobs = self.applied().level >= HEALING_SINCE;
+        let log_has_jobs = self.cluster.applied().level >= HEALING_SINCE;
         let start = match serde_json::to_string(&record) {
             Ok(request) if log_has_jobs && request.len() <= JOB_REQUEST_MAX => {
-                Some(JobStart { id: self.0.minter().next_id(), title: title(&record.view()), request })
+                Some(JobStart { id: self.cluster.ids.next_id(), title: title(&record.view()), request })
             }
             Ok(_) | Err(_) => None,
         };
@@ -204,10 +204,10 @@ impl DaemonApiService {
     }
 
     async fn record_start(&self, job: OpId, title: String, request: String) -> Result<(), ApiError> {
-        let me = self.0.identity.node();
-        let incarnation = self.applied().nodes.get(&me).map(|node| node.incarnation).unwrap_or_default();
+        let me = self.cluster.identity.node();
+        let incarnation = self.cluster.applied().nodes.get(&me).map(|node| node.incarnation).unwrap_or_default();
         let command = Command::StartJob { job, incarnation, title, request };
-        propose(&self.0, self.0.minter().next_id(), command).await.map(drop)
+        self.cluster.propose_for_index(command).await.map(drop)
     }
 
     /// Clients learn the result after the log, if that has a quorum: a job that they saw end must not run again.
@@ -216,7 +216,7 @@ impl DaemonApiService {
         let record_end = async || {
             // The job was never in the log, so there is no end to record.
             let Some(job) = id else { return true };
-            propose(&self.0, self.0.minter().next_id(), Command::EndJob { job, failure: failure.clone() }).await.is_ok()
+            self.cluster.propose_for_index(Command::EndJob { job, failure: failure.clone() }).await.is_ok()
         };
 
         // Clients wait for one attempt only. The retries go on, or the next daemon would run the job again.
@@ -229,8 +229,8 @@ impl DaemonApiService {
     }
 
     fn own_jobs(&self) -> Vec<(OpId, NodeJob)> {
-        let state = self.applied();
-        let own = state.jobs.iter().filter(|(_, job)| job.owner.node == self.0.identity.node());
+        let state = self.cluster.applied();
+        let own = state.jobs.iter().filter(|(_, job)| job.owner.node == self.cluster.identity.node());
         own.map(|(id, job)| (*id, job.clone())).collect()
     }
 
@@ -240,7 +240,7 @@ impl DaemonApiService {
 
     /// A job of this daemon, or one that it is about to restart.
     pub(in crate::storage) fn find_transfer(&self, number: u64) -> Option<ImportExportJobView> {
-        let view = match self.0.transfers.find(number) {
+        let view = match self.jobs.find(number) {
             Some(view) => view,
             None => self.own_job_records().find(|record| record.number == number)?.view(),
         };
@@ -249,7 +249,7 @@ impl DaemonApiService {
 
     /// Runs the jobs that earlier daemons left unfinished. Their volumes must have been deleted.
     pub(crate) async fn restart_transfers(&self) {
-        let left = self.own_jobs().into_iter().filter(|(_, job)| !self.applied().is_current(job.owner));
+        let left = self.own_jobs().into_iter().filter(|(_, job)| !self.cluster.applied().is_current(job.owner));
         futures::future::join_all(left.map(|(id, job)| self.restart_transfer(id, job))).await;
     }
 
@@ -258,12 +258,12 @@ impl DaemonApiService {
         let Some(record) = JobRecord::of(&job) else {
             let end = Command::EndJob { job: id, failure: Some("this version cannot read its request".to_owned()) };
             // If this fails, the next daemon tries again.
-            let _ = propose(&self.0, self.0.minter().next_id(), end).await;
+            let _ = self.cluster.propose_for_index(end).await;
             return;
         };
 
         // It keeps its number, so a waiting client finds it again.
-        let reporter = self.0.transfers.adopt(record.view());
+        let reporter = self.jobs.adopt(record.view());
         let restart = async {
             self.record_restart(id, &job).await?;
             // The interrupted export may have left a `.partial` file, which would block the new one.

@@ -7,7 +7,6 @@
 use std::{fs::File, path::Path, sync::Arc};
 
 use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, ImportExportJobView};
-use pollux_http::ApiBackend as _;
 use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
     ClusterState,
@@ -17,30 +16,25 @@ use pollux_state::{
 use tokio::sync::watch;
 
 use super::{COPYING, absolute, blocking, durable_job::PendingJob, export_file::ExportFile, with_progress};
-use crate::{
-    api_helpers::{DaemonApiService, hold_error, reject_on_witness},
-    daemon_context::DaemonContext,
-    jobs::TransferProgress,
-    storage::find_volume,
-};
+use crate::{api_errors::hold_error, jobs::TransferProgress, services::TransferService, storage::find_volume};
 
-impl DaemonApiService {
+impl TransferService {
     pub(super) async fn export(
         &self,
         name: &str,
         request: ExportVolume,
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
-        reject_on_witness(&self.0, "read a volume")?;
+        self.cluster.reject_on_witness("read a volume")?;
         // Reading a volume requires a hold, which needs a quorum.
-        self.ensure_current().await.map_err(|error| {
+        self.cluster.ensure_current().await.map_err(|error| {
             error.hint(
                 "see `pollux cluster status`; if most voters are permanently lost, `pollux cluster recover` forms a \
                  cluster from the others",
             )
         })?;
 
-        let state = self.applied();
+        let state = self.cluster.applied();
         let volume = find_volume(&state, name)?;
         let path = absolute(&request.path)?.to_owned();
         let kind = output_format(&path, request.format)?;
@@ -52,7 +46,8 @@ impl DaemonApiService {
         }
 
         let export = ExportJob { volume: volume.id, size: volume.size, since, path, kind };
-        self.launch(job, volume.size, |api, reporter| async move { run_export(&api.0, &export, &reporter).await }).await
+        self.launch(job, volume.size, |service, reporter| async move { run_export(&service, &export, &reporter).await })
+            .await
     }
 }
 
@@ -128,12 +123,16 @@ fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<Incre
 }
 
 /// Writes the export to a file that gets its name only once it is complete.
-async fn run_export(daemon: &DaemonContext, export: &ExportJob, reporter: &TransferProgress) -> Result<(), ApiError> {
+async fn run_export(
+    service: &TransferService,
+    export: &ExportJob,
+    reporter: &TransferProgress,
+) -> Result<(), ApiError> {
     let path = export.path.clone();
     let file =
         blocking(move || ExportFile::create(path.as_ref()).map_err(|error| create_error(&path, &error))).await??;
 
-    let copied = Box::pin(copy_out(daemon, export, file.file(), reporter)).await;
+    let copied = Box::pin(copy_out(service, export, file.file(), reporter)).await;
 
     let path = export.path.clone();
     // Deleting the file of a failed export blocks, too.
@@ -157,12 +156,12 @@ fn create_error(path: &str, error: &std::io::Error) -> ApiError {
 
 /// Copies a volume into `file`, or only its differences from the snapshot `export.since`.
 async fn copy_out(
-    daemon: &DaemonContext,
+    service: &TransferService,
     export: &ExportJob,
     file: Arc<File>,
     reporter: &TransferProgress,
 ) -> Result<(), ApiError> {
-    let volumes = daemon.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
+    let volumes = service.local.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
     // The hold makes this node the volume's only user, so nothing changes during the copy.
     let mut held = volumes.hold(export.volume, VolumeHoldPurpose::Export).await.map_err(hold_error)?;
 
@@ -170,7 +169,7 @@ async fn copy_out(
     let copied = match &export.since {
         None => {
             let file = (file, export.kind);
-            let copying = pollux_image::export(&daemon.image_tool, held.disk(), export.size, file, &progress);
+            let copying = pollux_image::export(&service.image_tool, held.disk(), export.size, file, &progress);
             with_progress(reporter, &progress, COPYING, copying).await
         }
         Some(earlier) => match volumes.hold(earlier.id, VolumeHoldPurpose::Export).await {

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 
 use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportExportJobView, ImportVolume, PoolState};
 use pollux_disk::{DiskOp, perform};
-use pollux_http::Storage as _;
 use pollux_image::{
     DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
 };
@@ -27,9 +26,11 @@ use super::{
     vm_creation_journal::VmCreationJournal, with_progress,
 };
 use crate::{
-    api_helpers::{DaemonApiService, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
-    daemon_context::DaemonContext,
+    api_errors::{hold_error, refusal_error},
+    cluster_handle::ClusterHandle,
+    host_paths::check_host_paths,
     jobs::TransferProgress,
+    services::{TransferService, VolumeService},
     storage::{discard_volumes, find_pool_ids, pools, wait_created},
 };
 
@@ -65,7 +66,7 @@ impl PreparedImport {
     }
 }
 
-impl DaemonApiService {
+impl TransferService {
     /// Validates the import of an image file into a new volume, and starts it as a background job.
     pub(super) async fn import(
         &self,
@@ -73,12 +74,12 @@ impl DaemonApiService {
         request: ImportVolume,
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
-        let prepared = self.prepare_import(&*self.state().await, name, &request).await?;
-        self.launch(job, prepared.file_bytes(), |api, reporter| async move {
+        let prepared = self.prepare_import(&*self.cluster.current_state().await, name, &request).await?;
+        self.launch(job, prepared.file_bytes(), |service, reporter| async move {
             // The journal names the new volume, so that it is deleted after a failure or a crash of the daemon.
-            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &prepared.name);
-            let result = api.run_import(prepared, &mut journal, &reporter).await;
-            journal.close(&api.0, result).await
+            let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), &prepared.name);
+            let result = service.run_import(prepared, &mut journal, &reporter).await;
+            journal.close(&service.cluster, result).await
         })
         .await
     }
@@ -90,7 +91,7 @@ impl DaemonApiService {
         name: &str,
         request: &ImportVolume,
     ) -> Result<PreparedImport, ApiError> {
-        reject_on_witness(&self.0, "write to a volume")?;
+        self.cluster.reject_on_witness("write to a volume")?;
         check_name("volume", name).map_err(|refusal| refusal_error(&refusal))?;
         if state.volume_named(name).is_some() {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("volume {name} already exists"))
@@ -100,15 +101,15 @@ impl DaemonApiService {
 
         let pools = find_pool_ids(state, &request.pools)?;
         let image = self.inspect_image(request).await?;
-        let changes = changes(&self.0, request).await?;
+        let changes = changes(self, request).await?;
         let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
 
         // `changes` are incremental exports that are applied on top of the image. The disk may have grown in them.
         let largest_disk = changes.iter().map(IncrementalImage::size).fold(image.size(), u64::max);
         let size = volume_size(request, largest_disk)?;
-        pools::check_size(&self.0, &pools, size).await?;
+        pools::check_size(&self.volumes, &pools, size).await?;
         // This fails if one of the pools cannot be used.
-        self.writable_bytes(&request.pools).await?;
+        self.volumes.writable_bytes(&request.pools).await?;
 
         let pool_names = request.pools.clone();
         Ok(PreparedImport { name: name.to_owned(), size, pools, pool_names, image, changes, paths })
@@ -124,13 +125,13 @@ impl DaemonApiService {
         let create = prepared.create();
         let PreparedImport { pool_names, image, changes, paths, .. } = prepared;
         // Uploaded files are deleted when this guard is dropped, whatever the result.
-        let _uploads = self.0.uploads.take(&paths);
+        let _uploads = self.uploads.take(&paths);
         let image = image.check_complete().await.map_err(convert_error)?;
-        let volume = self.new_volume(create, journal).await?;
+        let volume = self.volumes.new_volume(create, journal).await?;
 
         let filling = async {
-            wait_for_replicas(&self.0, volume).await?;
-            let volumes = self.0.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
+            wait_for_replicas(&self.cluster, volume).await?;
+            let volumes = self.local.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
             // The hold makes this node the volume's writer. Unless it is released as done, the volume stays marked as
             // incomplete, and no VM gets it.
             let mut held = volumes.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
@@ -140,40 +141,9 @@ impl DaemonApiService {
         };
         let filled = filling.await;
         if filled.is_err() {
-            discard_volumes(&self.0, &[volume]).await;
+            discard_volumes(&self.cluster, &[volume]).await;
         }
         filled
-    }
-
-    /// Creates a volume, recording it in `journal` first.
-    pub(crate) async fn new_volume(
-        &self,
-        create: Command,
-        journal: &mut VmCreationJournal,
-    ) -> Result<VolumeId, ApiError> {
-        let proposal = proposal(&self.0, self.0.minter().next_id(), create);
-        // The journal is written first, so that the next daemon can delete the volume after a crash. The proposal's
-        // time tells it from another volume of that name.
-        if let Command::CreateVolume { name, .. }
-        | Command::Image(pollux_state::ImageCommand::CloneImage { name, .. })
-        | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
-        {
-            journal.add(name, proposal.at).await?;
-        }
-
-        let (outcome, _) = submit(&self.0, proposal, None).await?;
-        let ApplyOutcome::VolumeCreated(volume) = outcome else {
-            return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
-        };
-        Ok(volume)
-    }
-
-    /// Writes the content of a new volume whose replicas exist, in one request.
-    pub(crate) async fn write_small_volume(&self, volume: VolumeId, content: Vec<u8>) -> Result<(), ApiError> {
-        let mut held = self.worker()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
-        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
-        let released = held.release(written.is_ok()).await.map_err(hold_error);
-        written.map_err(|error| convert_error(error.into())).and(released)
     }
 
     /// Writes an image to `disk`, applies the incremental exports in `changes` in order, and checks the result against
@@ -188,8 +158,8 @@ impl DaemonApiService {
     ) -> Result<(), ApiError> {
         let progress = watch::Sender::new(ImageConvertProgress::default());
         // The copy fails beyond this limit, instead of filling pools that running VMs need. Each file gets a fresh one.
-        let limit = self.writable_bytes(pool_names).await?;
-        let importing = pollux_image::import(&self.0.image_tool, image, disk, limit, &progress);
+        let limit = self.volumes.writable_bytes(pool_names).await?;
+        let importing = pollux_image::import(&self.image_tool, image, disk, limit, &progress);
         with_progress(reporter, &progress, COPYING, importing).await?;
         if changes.is_empty() {
             return Ok(());
@@ -198,7 +168,7 @@ impl DaemonApiService {
         // The import ended by comparing. The next phase writes again.
         progress.send_modify(|now| now.comparing = false);
         for file in changes {
-            let limit = self.writable_bytes(pool_names).await?;
+            let limit = self.volumes.writable_bytes(pool_names).await?;
             let applying = pollux_image::apply(file, disk, limit, &progress);
             with_progress(reporter, &progress, APPLYING, applying).await?;
         }
@@ -210,7 +180,7 @@ impl DaemonApiService {
     /// Opens the image file, in the requested format or a detected one, and checks that its disk is within the size
     /// limit.
     async fn inspect_image(&self, request: &ImportVolume) -> Result<InspectedImage, ApiError> {
-        let path = resolve_file(&self.0, &request.path)?;
+        let path = resolve_file(self, &request.path)?;
         let format = request.format;
         let source = blocking(move || match format {
             None => SourceImage::open(&path, None),
@@ -221,7 +191,41 @@ impl DaemonApiService {
         })
         .await?;
         let source = source.map_err(|error| convert_error(error.into()))?;
-        InspectedImage::inspect(&self.0.image_tool, source, request.bytes_max).await.map_err(convert_error)
+        InspectedImage::inspect(&self.image_tool, source, request.bytes_max).await.map_err(convert_error)
+    }
+}
+
+impl VolumeService {
+    /// Creates a volume, recording it in `journal` first.
+    pub(crate) async fn new_volume(
+        &self,
+        create: Command,
+        journal: &mut VmCreationJournal,
+    ) -> Result<VolumeId, ApiError> {
+        let proposal = self.cluster.proposal(create);
+        // The journal is written first, so that the next daemon can delete the volume after a crash. The proposal's
+        // time tells it from another volume of that name.
+        if let Command::CreateVolume { name, .. }
+        | Command::Image(pollux_state::ImageCommand::CloneImage { name, .. })
+        | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
+        {
+            journal.add(name, proposal.at).await?;
+        }
+
+        let (outcome, _) = self.cluster.submit(proposal, None).await?;
+        let ApplyOutcome::VolumeCreated(volume) = outcome else {
+            return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
+        };
+        Ok(volume)
+    }
+
+    /// Writes the content of a new volume whose replicas exist, in one request.
+    pub(crate) async fn write_small_volume(&self, volume: VolumeId, content: Vec<u8>) -> Result<(), ApiError> {
+        let mut held =
+            self.local.require_volumes()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
+        let released = held.release(written.is_ok()).await.map_err(hold_error);
+        written.map_err(|error| convert_error(error.into())).and(released)
     }
 
     /// The number of bytes that may be written into each of these pools.
@@ -246,8 +250,8 @@ impl DaemonApiService {
 }
 
 /// The file that a request names: an upload, or one of this host.
-fn resolve_file(daemon: &DaemonContext, path: &String) -> Result<PathBuf, ApiError> {
-    if let Some(upload) = daemon.uploads.file_of(path) {
+fn resolve_file(service: &TransferService, path: &String) -> Result<PathBuf, ApiError> {
+    if let Some(upload) = service.uploads.file_of(path) {
         return upload;
     }
     check_host_paths([path])?;
@@ -271,14 +275,14 @@ fn volume_size(request: &ImportVolume, image: u64) -> Result<u64, ApiError> {
 }
 
 /// Opens the incremental files, and checks that each follows the previous one.
-async fn changes(daemon: &DaemonContext, request: &ImportVolume) -> Result<Vec<IncrementalImage>, ApiError> {
+async fn changes(service: &TransferService, request: &ImportVolume) -> Result<Vec<IncrementalImage>, ApiError> {
     if request.changes.len() > CHANGES_MAX {
         let reason =
             format!("{} incremental files exceed the limit of {CHANGES_MAX} per import", request.changes.len());
         return Err(ApiError::invalid(reason).hint("merge them with `qemu-img convert`"));
     }
 
-    let paths = request.changes.iter().map(|path| resolve_file(daemon, path)).collect::<Result<Vec<_>, _>>()?;
+    let paths = request.changes.iter().map(|path| resolve_file(service, path)).collect::<Result<Vec<_>, _>>()?;
     let opened = blocking(move || paths.iter().map(|path| IncrementalImage::open(path)).collect::<Result<Vec<_>, _>>());
     let opened = opened.await?.map_err(|error| convert_error(error.into()))?;
 
@@ -302,8 +306,8 @@ async fn changes(daemon: &DaemonContext, request: &ImportVolume) -> Result<Vec<I
 
 /// Waits until all replicas of a new volume exist. Fails if one cannot be created: an import is too slow to gamble on
 /// that.
-pub(crate) async fn wait_for_replicas(daemon: &DaemonContext, volume: VolumeId) -> Result<(), ApiError> {
-    let state = wait_created(daemon, &[volume], CREATE_TIMEOUT_MS).await;
+pub(crate) async fn wait_for_replicas(cluster: &ClusterHandle, volume: VolumeId) -> Result<(), ApiError> {
+    let state = wait_created(cluster, &[volume], CREATE_TIMEOUT_MS).await;
     let Some(volume) = state.volumes.get(&volume) else {
         let message = "another user deleted the volume in the meantime";
         return Err(ApiError::new(ErrorCode::ConcurrentModification, message));

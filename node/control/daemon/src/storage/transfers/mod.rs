@@ -14,18 +14,16 @@ mod vm_from_iso;
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, ErrorCode, ImportExportJobView};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use pollux_api::{ApiError, ErrorCode, ImportExportJobView, ReserveUploadRequest, UploadedFileView};
 use pollux_http::blocking;
 use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
-use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
 pub(crate) use self::durable_job::TransferRequest;
-use crate::{
-    api_helpers::{DaemonApiService, starting_error},
-    jobs::TransferProgress,
-};
+use crate::{jobs::TransferProgress, services::TransferService};
 
 /// Interval between reports of progress, in milliseconds.
 const PROGRESS_INTERVAL_MS: u64 = 200;
@@ -35,10 +33,29 @@ pub(crate) const COPYING: &str = "copying";
 /// The phase that applies incremental files.
 const APPLYING: &str = "applying";
 
-impl DaemonApiService {
-    /// Runs work that outlives the client's request.
-    pub(crate) fn worker(&self) -> Result<&NodeStorage, ApiError> {
-        self.0.volumes().ok_or_else(starting_error)
+impl TransferService {
+    pub(crate) async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
+        self.cluster.reject_on_witness("import a file")?;
+        let service = self.clone();
+        blocking(move || service.uploads.begin(service.cluster.ids.next_id().to_string(), request)).await?
+    }
+
+    pub(crate) async fn transfer(&self, id: &str) -> Result<ImportExportJobView, ApiError> {
+        id.parse().ok().and_then(|id| self.find_transfer(id)).ok_or_else(|| {
+            ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
+                .hint("a restarted daemon forgets the transfers that have ended; see `pollux events`")
+        })
+    }
+
+    /// Streams a request's body to the running import `id`, and returns that import's state.
+    pub(crate) async fn fill_transfer(
+        &self,
+        id: &str,
+        content: BoxStream<'static, std::io::Result<Bytes>>,
+    ) -> Result<ImportExportJobView, ApiError> {
+        // Imports are numbered from 1, so a malformed ID becomes 0 and is reported as not found.
+        self.content_streams.send(id.parse().unwrap_or_default(), content).await?;
+        self.transfer(id).await
     }
 }
 

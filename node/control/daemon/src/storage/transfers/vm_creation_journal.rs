@@ -20,7 +20,7 @@ use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use serde::{Deserialize, Serialize};
 
 use super::blocking;
-use crate::{daemon_context::DaemonContext, storage::discard_volumes};
+use crate::{cluster_handle::ClusterHandle, storage::discard_volumes};
 
 /// File extension of journals.
 const EXTENSION: &str = "json";
@@ -62,12 +62,12 @@ impl VmCreationJournal {
     }
 
     /// Ends the journal with the result of its job. A failure deletes the created volumes, unless attached to a VM.
-    pub(crate) async fn close(self, daemon: &DaemonContext, result: Result<(), ApiError>) -> Result<(), ApiError> {
+    pub(crate) async fn close(self, cluster: &ClusterHandle, result: Result<(), ApiError>) -> Result<(), ApiError> {
         let is_done = match &result {
             Ok(()) => true,
             // After an unknown outcome a volume may still appear, so the next daemon checks again.
             Err(error) => {
-                let all_deleted = self.delete(daemon, |_| true).await;
+                let all_deleted = self.delete(cluster, |_| true).await;
                 all_deleted && error.kind != ErrorKind::Unknown
             }
         };
@@ -78,12 +78,12 @@ impl VmCreationJournal {
     }
 
     /// Deletes the unattached volumes that match `filter`. `false`: some remain.
-    async fn delete(&self, daemon: &DaemonContext, filter: fn(&Volume) -> bool) -> bool {
-        let state = daemon.applied();
+    async fn delete(&self, cluster: &ClusterHandle, filter: fn(&Volume) -> bool) -> bool {
+        let state = cluster.applied();
         // A volume that has become part of an image is a finished result, although no VM has it.
         let is_leftover = |volume: &&Volume| self.covers(volume) && volume.image.is_none() && filter(volume);
         let leftovers: Vec<VolumeId> = state.volumes.values().filter(is_leftover).map(|volume| volume.id).collect();
-        discard_volumes(daemon, &leftovers).await.is_empty()
+        discard_volumes(cluster, &leftovers).await.is_empty()
     }
 
     /// Deletes the journal once nothing is left to do.
@@ -143,11 +143,11 @@ pub(crate) fn load_leftovers(dir: &StateDir) -> Vec<VmCreationJournal> {
 }
 
 /// Deletes the volumes of VMs that earlier daemons did not finish creating. The applied state must be current.
-pub(crate) async fn clean_up(daemon: &DaemonContext, journals: Vec<VmCreationJournal>) {
+pub(crate) async fn clean_up(cluster: &ClusterHandle, journals: Vec<VmCreationJournal>) {
     for journal in journals {
         let vm = &journal.pending.vm;
         // Somebody may have used a volume since the crash, so only those that no VM can have written to are deleted.
-        if journal.delete(daemon, is_untouched).await {
+        if journal.delete(cluster, is_untouched).await {
             tracing::info!(name = vm, "the previous daemon exited during an import; its unused volumes are deleted");
             journal.remove();
         } else {

@@ -11,7 +11,6 @@ use pollux_api::{
     ApiError, CreateVm, ErrorCode, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportExportJobView, ImportVm, ImportVolume,
     NewVmImageSource, PoolView, VmView,
 };
-use pollux_http::Storage as _;
 use pollux_state::{
     ClusterState, Command,
     limits::{NAME_MAX, VOLUMES_MAX},
@@ -25,8 +24,9 @@ use super::{
     vm_creation_journal::VmCreationJournal,
 };
 use crate::{
-    api_helpers::{DaemonApiService, dry_run_commands, refusal_error},
+    api_errors::refusal_error,
     jobs::TransferProgress,
+    services::{TransferService, VmService, VolumeService},
     storage::{
         find_pool_ids,
         nvram::{FIRMWARE, PlannedNvramVolume},
@@ -53,32 +53,7 @@ pub(crate) struct InitialFirmware {
     pub(crate) uefi_variables: Option<Vec<u8>>,
 }
 
-impl DaemonApiService {
-    /// The pools for the volumes of a new VM whose user names none.
-    pub(crate) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
-        self.pools_or_default(&[], vm.node.as_deref()).await
-    }
-
-    /// The pools that a request names, or else the default ones for a VM on `node`.
-    pub(crate) async fn pools_or_default(&self, named: &[String], node: Option<&str>) -> Result<Vec<String>, ApiError> {
-        if !named.is_empty() {
-            return Ok(named.to_vec());
-        }
-        choose_pools(&self.pools().await?, node.unwrap_or(self.0.identity.name()))
-    }
-
-    /// The command that creates a stand-in for the boot disk in a dry run.
-    pub(crate) async fn placeholder_disk(
-        &self,
-        state: &ClusterState,
-        vm: &CreateVm,
-        pools: Vec<String>,
-    ) -> Result<Command, ApiError> {
-        check_name_free(state, &vm.name)?;
-        let pools = if pools.is_empty() { self.default_pools(vm).await? } else { pools };
-        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools: find_pool_ids(state, &pools)? })
-    }
-
+impl TransferService {
     /// Starts a job that imports an image file as a new VM's boot disk, and creates the VM. The optional `seed` is a
     /// second file, with cloud-init's configuration.
     pub(super) async fn create_from_image(
@@ -87,13 +62,13 @@ impl DaemonApiService {
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
         let ImportVm { mut vm, image, seed } = request;
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let name = vm.name.clone();
         let path = image.path.clone();
         check_name_free(&state, &name)?;
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
 
-        let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
+        let pools = if image.pools.is_empty() { self.volumes.default_pools(&vm).await? } else { image.pools };
         let NewVmImageSource { format, size_bytes, bytes_max, .. } = image;
         let import = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes, bytes_max };
         let disk = self.prepare_import(&state, &name, &import).await?;
@@ -125,18 +100,18 @@ impl DaemonApiService {
     ) -> Result<ImportExportJobView, ApiError> {
         let imported = parts.images.iter().chain(&parts.seed).map(PreparedImport::create);
         let volumes: Vec<Command> = parts.empty.clone().into_iter().chain(imported).collect();
-        let with_volumes = dry_run_commands(&self.0, state, &volumes)?;
-        let new = Box::pin(self.validate_new_vm(&with_volumes, vm.clone())).await?;
+        let with_volumes = self.cluster.dry_run(state, &volumes)?;
+        let new = Box::pin(self.vms.validate_new_vm(&with_volumes, vm.clone())).await?;
         // A quota would silently lower the limits and the priority. If the user asked for more, that is an error.
         new.check_caps(vm.limits, vm.priority)?;
-        self.check_new_vm_startable(&new).await?;
+        self.vms.check_new_vm_startable(&new).await?;
 
         let bytes = parts.images.first().map(PreparedImport::file_bytes).unwrap_or_default();
-        self.launch(job, bytes, |api, reporter| async move {
+        self.launch(job, bytes, |service, reporter| async move {
             // The journal lists the new volumes, so that they are deleted after a failure or a crash of the daemon.
-            let mut journal = VmCreationJournal::new(&api.0.dir, api.0.minter().next_id(), &vm.name);
-            let result = api.create_all(vm, parts, &new.nvram, &mut journal, &reporter).await;
-            journal.close(&api.0, result).await
+            let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), &vm.name);
+            let result = service.create_all(vm, parts, &new.nvram, &mut journal, &reporter).await;
+            journal.close(&service.cluster, result).await
         })
         .await
     }
@@ -166,11 +141,40 @@ impl DaemonApiService {
 
         reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
         if let Some(create) = empty {
-            self.new_volume(create, journal).await?;
+            self.volumes.new_volume(create, journal).await?;
         }
-        self.finish_vm_creation(vm, InitialFirmware::default(), nvram, journal).await.map(drop)
+        self.vms.finish_vm_creation(vm, InitialFirmware::default(), nvram, journal).await.map(drop)
+    }
+}
+
+impl VolumeService {
+    /// The pools for the volumes of a new VM whose user names none.
+    pub(crate) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
+        self.pools_or_default(&[], vm.node.as_deref()).await
     }
 
+    /// The pools that a request names, or else the default ones for a VM on `node`.
+    pub(crate) async fn pools_or_default(&self, named: &[String], node: Option<&str>) -> Result<Vec<String>, ApiError> {
+        if !named.is_empty() {
+            return Ok(named.to_vec());
+        }
+        choose_pools(&self.pools().await?, node.unwrap_or(self.cluster.identity.name()))
+    }
+
+    /// The command that creates a stand-in for the boot disk in a dry run.
+    pub(crate) async fn placeholder_disk(
+        &self,
+        state: &ClusterState,
+        vm: &CreateVm,
+        pools: Vec<String>,
+    ) -> Result<Command, ApiError> {
+        check_name_free(state, &vm.name)?;
+        let pools = if pools.is_empty() { self.default_pools(vm).await? } else { pools };
+        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools: find_pool_ids(state, &pools)? })
+    }
+}
+
+impl VmService {
     /// Creates the firmware and TPM volumes of a VM whose disks exist, and the VM.
     pub(crate) async fn finish_vm_creation(
         &self,
@@ -180,25 +184,25 @@ impl DaemonApiService {
         journal: &mut VmCreationJournal,
     ) -> Result<VmView, ApiError> {
         for volume in nvram {
-            let id = self.new_volume(volume.create(), journal).await?;
+            let id = self.volumes.new_volume(volume.create(), journal).await?;
             // An imported VM may come with UEFI variables, such as boot entries. They must be there before its first
             // start.
             if volume.kind == FIRMWARE
                 && let Some(variables) = firmware.uefi_variables.take()
             {
-                wait_for_replicas(&self.0, id).await?;
-                Box::pin(self.write_small_volume(id, variables)).await?;
+                wait_for_replicas(&self.cluster, id).await?;
+                Box::pin(self.volumes.write_small_volume(id, variables)).await?;
             }
             let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
             *named = Some(volume.name.clone());
         }
 
         // The node was checked before the copy. Anything missing since then may return, and the start waits for it.
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         // The new volumes name the same managing tool as their VM.
         let managed_by = vm.managed_by.clone();
         for volume in journal.volumes(&state) {
-            self.set_managed_by(volume, &managed_by).await?;
+            self.volumes.set_managed_by(volume, &managed_by).await?;
         }
 
         let mut new = Box::pin(self.validate_new_vm(&state, vm)).await?;

@@ -15,7 +15,8 @@ use super::{
     vm_from_image::{NewVmVolumePlan, check_name_free},
 };
 use crate::{
-    api_helpers::{DaemonApiService, refusal_error},
+    api_errors::refusal_error,
+    services::TransferService,
     storage::{find_pool_ids, find_volume, pools},
 };
 
@@ -24,7 +25,7 @@ fn is_file(iso: &str) -> bool {
     iso.contains('/')
 }
 
-impl DaemonApiService {
+impl TransferService {
     /// Starts a job that imports the ISO files, creates an empty disk unless the VM has a volume, and creates the VM.
     pub(super) async fn create_with_installer(
         &self,
@@ -39,14 +40,14 @@ impl DaemonApiService {
         }
 
         // By default, new volumes go next to an existing one that the VM will use.
-        let state = self.state().await;
+        let state = self.cluster.current_state().await;
         let existing_volume = vm.volumes.iter().chain(isos.iter().filter(|iso| !is_file(iso))).next();
         let pool_names = if !pools.is_empty() {
             pools
         } else if let Some(volume) = existing_volume {
             in_sync_pools(&state, volume)?
         } else {
-            self.default_pools(&vm).await?
+            self.volumes.default_pools(&vm).await?
         };
 
         let mut parts = NewVmVolumePlan::default();
@@ -100,7 +101,7 @@ impl DaemonApiService {
         pollux_state::validation::check_size(size).map_err(|refusal| refusal_error(&refusal))?;
 
         let pools = find_pool_ids(state, pool_names)?;
-        pools::check_size(&self.0, &pools, size).await?;
+        pools::check_size(&self.volumes, &pools, size).await?;
         Ok(Command::CreateVolume { name: vm.name.clone(), size, pools })
     }
 }

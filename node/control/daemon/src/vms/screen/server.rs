@@ -16,7 +16,7 @@ use tokio::{sync::Mutex, time::sleep};
 use tokio_util::codec::Framed;
 
 use super::relay_framing;
-use crate::daemon_context::DaemonContext;
+use crate::{cluster_handle::ClusterHandle, services::ConsoleService};
 
 /// Pause after a key. The guest's keyboard holds five strokes, and drops further ones.
 const KEY_PAUSE: Duration = Duration::from_millis(12);
@@ -28,14 +28,14 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a local VM's screen to one viewer's daemon. The last event tells it whether to connect again.
-pub(super) async fn serve(daemon: Arc<DaemonContext>, vm: VmId, stream: Box<dyn Duplex>) {
+pub(super) async fn serve(service: ConsoleService, vm: VmId, stream: Box<dyn Duplex>) {
     let (out, mut incoming) = Framed::new(stream, console::codec()).split();
     let out = Mutex::new(out);
 
     let mut last = ConsoleEvent::Over { again: true, why: "its machine is no longer on this node".into() };
-    if let Some(port) = daemon.vms().and_then(|vms| vms.console(vm)) {
+    if let Some(port) = service.local.vms().and_then(|vms| vms.console(vm)) {
         match port.attach_viewer() {
-            Some(_slot) => relay(&daemon, &port, &mut incoming, &out).await,
+            Some(_slot) => relay(&service.cluster, &port, &mut incoming, &out).await,
             None => last = ConsoleEvent::Over { again: false, why: format!("it already has {CONSOLES_MAX} viewers") },
         }
     }
@@ -50,7 +50,7 @@ pub(super) async fn serve(daemon: Arc<DaemonContext>, vm: VmId, stream: Box<dyn 
 
 /// Connects the peer to the guest's screen, until either of them is gone.
 async fn relay<E>(
-    daemon: &DaemonContext,
+    cluster: &ClusterHandle,
     port: &ConsoleHandle,
     incoming: &mut (impl Stream<Item = Result<bytes::BytesMut, E>> + Unpin),
     out: &Mutex<impl Sink<Bytes> + Unpin>,
@@ -62,7 +62,7 @@ async fn relay<E>(
     };
     let Some(guest) = guest else { return };
     let Ok(screen) = guest.screen().await else { return };
-    let attached = ConsoleEvent::Attached { node: daemon.identity.name().to_owned(), others: 0 };
+    let attached = ConsoleEvent::Attached { node: cluster.identity.name().to_owned(), others: 0 };
     if send_event(out, attached).await.is_none() {
         return;
     }

@@ -1,7 +1,7 @@
 //! Connects one viewer's [`VncRelay`] to whichever node runs the VM. The task ends with the viewer, the VM or the
 //! daemon.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture};
@@ -24,7 +24,7 @@ use super::{
     relay_framing::{self, PIPE_BYTES, ScreenRequest},
     server,
 };
-use crate::daemon_context::DaemonContext;
+use crate::services::ConsoleService;
 
 /// Time without a machine after which the screen goes black: longer than a failover, and shorter than a restart on
 /// another host.
@@ -74,7 +74,7 @@ pub(super) fn has_screen(vm: &Vm) -> bool {
 }
 
 struct VncRelaySession {
-    daemon: Arc<DaemonContext>,
+    service: ConsoleService,
     vm: VmId,
     name: String,
     relay: VncRelay,
@@ -87,9 +87,9 @@ struct VncRelaySession {
     unconfirmed: Option<Instant>,
 }
 
-pub(super) async fn follow(daemon: Arc<DaemonContext>, vm: VmId, viewer: DuplexStream) {
+pub(super) async fn follow(service: ConsoleService, vm: VmId, viewer: DuplexStream) {
     let mut session = VncRelaySession {
-        daemon,
+        service,
         vm,
         name: String::new(),
         relay: VncRelay::default(),
@@ -108,7 +108,7 @@ impl VncRelaySession {
     async fn run(&mut self, viewer: DuplexStream) -> Result<(), VncViewerSessionError> {
         let (mut viewer, mut writer) = tokio::io::split(viewer);
         let mut unsent = Bytes::new();
-        let mut applied = self.daemon.consensus.watch();
+        let mut applied = self.service.cluster.consensus.watch();
         applied.mark_changed();
         let mut typed = vec![0; 4096];
         let mut has_left = false;
@@ -233,7 +233,7 @@ impl VncRelaySession {
         self.relay.disconnected(may_have_arrived);
         self.blank_at = self.blank_at.or(Some(Instant::now() + BLANK_AFTER));
         self.link = match self.owner {
-            Some(owner) => VncUpstream::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed()),
+            Some(owner) => VncUpstream::Opening(open(self.service.clone(), self.vm, owner, after).boxed()),
             None => VncUpstream::Off,
         };
     }
@@ -267,12 +267,12 @@ async fn receive(session: &mut Session) -> Option<ConsoleFrame> {
 }
 
 /// Retries until the owner has a screen to show.
-async fn open(daemon: Arc<DaemonContext>, vm: VmId, owner: Owner, mut after: Duration) -> VncUpstreamEvent {
+async fn open(service: ConsoleService, vm: VmId, owner: Owner, mut after: Duration) -> VncUpstreamEvent {
     loop {
         sleep(after).await;
         after = RETRY_DELAY;
 
-        let Some(stream) = connect(&daemon, vm, owner).await else { continue };
+        let Some(stream) = connect(&service, vm, owner).await else { continue };
         let mut session = Framed::new(stream, console::codec());
         match receive(&mut session).await {
             Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return VncUpstreamEvent::Opened(session),
@@ -285,15 +285,15 @@ async fn open(daemon: Arc<DaemonContext>, vm: VmId, owner: Owner, mut after: Dur
 }
 
 /// Opens a screen session to the owner: through a pipe if that is this node, or else over the link.
-async fn connect(daemon: &Arc<DaemonContext>, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
-    if node == daemon.identity.node() {
+async fn connect(service: &ConsoleService, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
+    if node == service.cluster.identity.node() {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        daemon.vms()?.spawn(server::serve(daemon.clone(), vm, Box::new(theirs)));
+        service.local.vms()?.spawn(server::serve(service.clone(), vm, Box::new(theirs)));
         return Some(Box::new(ours));
     }
-    let to = PeerAddress { node, address: daemon.applied().nodes.get(&node)?.address };
+    let to = PeerAddress { node, address: service.cluster.applied().nodes.get(&node)?.address };
     let header = Bytes::from(cbor_record::encode(&ScreenRequest { vm }, EncodedSizeLimit::Control).ok()?);
     let (send, recv) =
-        daemon.endpoint.open(&to, rpc_method_numbers::SCREEN, header, PRIORITY, OWNER_TIMEOUT).await.ok()?;
+        service.peers.endpoint.open(&to, rpc_method_numbers::SCREEN, header, PRIORITY, OWNER_TIMEOUT).await.ok()?;
     Some(Box::new(tokio::io::join(recv, send)))
 }

@@ -1,0 +1,78 @@
+//! Requests to migrate a VM, their dry runs, and the override for a dead target.
+
+use pollux_api::{ApiError, MigrateVm, OperationView, Preflight, PreflightView, TakeBack, VmView};
+use pollux_state::{Command, VmCommand, operation::MigrationOptions};
+
+use crate::{
+    name_lookup::{find_host, find_vm},
+    services::VmService,
+    storage,
+    views::ApiViewBuilder,
+};
+
+impl VmService {
+    /// Checks that a VM can migrate to the requested host, and commits the operation. Does not wait for its end.
+    pub(crate) async fn migrate_vm(&self, name: &str, request: MigrateVm) -> Result<OperationView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let vm = find_vm(&state, name)?;
+        let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
+        let to = find_host(&state, &to)?;
+        let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
+        // `along` are the volumes whose replicas migrate with the VM.
+        let along = self
+            .preflight_checker(&state, &self.cluster.health().await)
+            .check_migration(vm, to, &storage_options)
+            .await?;
+
+        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        // With `expect`, the log refuses the migration if the VM's owner has changed since these checks.
+        let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along });
+        let (id, _) = self.cluster.propose(command).await?;
+
+        let state = self.cluster.applied();
+        let operation = state.operations.get(&id).ok_or_else(|| {
+            ApiError::unknown(format!("operation {id} was accepted, but is not known on this node yet"))
+                .vm(name)
+                .hint(format!("see its state with `pollux op show {id}`"))
+        })?;
+        Ok(self.operations.operation_view(&state, operation).await)
+    }
+
+    /// Reports what would prevent a migration to the requested host, or to each other host. Changes nothing.
+    pub(crate) async fn preflight_vm(&self, name: &str, request: Preflight) -> Result<PreflightView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let health = self.cluster.health().await;
+        let vm = find_vm(&state, name)?;
+        let checker = self.preflight_checker(&state, &health);
+        let source = vm.location();
+        let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
+        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
+
+        let targets = match &to {
+            Some(to) => {
+                let to = find_host(&state, to)?;
+                vec![checker.check_target(vm, to, &storage_options, Some(&options)).await]
+            }
+            None => {
+                let others = state.hosts().filter(|node| node.id != source);
+                // Without the options there is no forecast of the migration, which only a named target gets.
+                let checks = others.map(|node| checker.check_target(vm, node, &storage_options, None));
+                let mut targets = futures::future::join_all(checks).await;
+                targets.sort_by(|left, right| left.node.cmp(&right.node));
+                targets
+            }
+        };
+
+        let status = self.cluster.consensus.status();
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
+        Ok(PreflightView { vm: vm.spec.name.clone(), from: Some(builder.node_name(source)), targets })
+    }
+
+    pub(crate) async fn take_back_vm(&self, name: &str, request: TakeBack) -> Result<VmView, ApiError> {
+        let vm = find_vm(&*self.cluster.current_state().await, name)?.id;
+        let expect = pollux_state::id::Generation(request.generation);
+        self.cluster.propose(Command::Vm(VmCommand::TakeBack { vm, expect, operator: request.operator })).await?;
+        self.vm_view_by_name(name).await
+    }
+}
