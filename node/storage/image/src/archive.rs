@@ -5,7 +5,6 @@
 //! than one disk is refused, so that none is dropped unnoticed.
 
 pub(crate) mod ova_manifest;
-pub(crate) mod ovf;
 pub(crate) mod tar_entries;
 
 use std::path::Path;
@@ -21,6 +20,7 @@ use crate::{
     file_slice::{FileSlice, ImageReadError},
     header::{HEAD_BYTES, ImageRefusal},
     import_source::ImportSourceError,
+    ovf,
 };
 
 /// Extensions of files that are never disks.

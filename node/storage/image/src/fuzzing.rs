@@ -13,7 +13,7 @@ use crate::{archive, detect, file_slice::FileSlice, header, incremental::Increme
 pub fn image(bytes: &[u8]) {
     // Directly as well, because few mutations of an archive keep its header checksums valid.
     if let Ok(text) = str::from_utf8(bytes) {
-        let _ = (archive::ovf::disk_files(text), archive::ova_manifest::parse_line(text));
+        let _ = (crate::ovf::disk_files(text), archive::ova_manifest::parse_line(text));
         let _ = crate::layered::vmdk_descriptor::parse(text);
     }
     let file = rustix::fs::memfd_create("image", rustix::fs::MemfdFlags::CLOEXEC).expect("there is memory");

@@ -38,10 +38,12 @@ mod import_source;
 mod incremental;
 mod info_crosscheck;
 mod layered;
+pub mod ovf;
 mod qcow2;
 mod qemu_img;
 mod truncation;
 mod writeback_limit;
+pub mod xml;
 
 pub use archive::{archive_entries, tar_entries::ArchiveEntry, verify_with_manifest};
 pub use convert::{

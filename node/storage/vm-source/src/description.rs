@@ -12,9 +12,10 @@ pub(crate) mod storage;
 mod tests;
 mod text;
 mod vmx;
-mod xml;
 
 use std::collections::BTreeSet;
+
+use pollux_image::xml;
 
 pub(crate) use self::setting_rules::HIBERNATED_MEMORY;
 
@@ -275,7 +276,7 @@ pub fn parse(bytes: &[u8], system: Option<&str>) -> Result<Option<SourceVm>, Des
     }
 
     let vm = if is_xml {
-        let root = xml::parse(&text)?;
+        let root = xml::parse(&text).map_err(|error| DescriptionError::Xml(error.line))?;
         match root.name.as_str() {
             "envelope" => ovf::parse(&root, system)?,
             "domain" => libvirt::parse(&root)?,

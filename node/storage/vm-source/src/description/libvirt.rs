@@ -2,11 +2,12 @@
 
 mod rules;
 
+use pollux_image::xml::Element;
+
 use super::{
     BackingChain, DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceNic, SourceVm, StorageVolume,
-    setting_rules::{FLOPPY, NETWORK_BOOT},
+    setting_rules::{FLOPPY, NETWORK_BOOT, xml_settings},
     text::{self, is_true, number},
-    xml::Element,
 };
 
 /// Parts of the paths of UEFI firmware, in lower case.
@@ -57,7 +58,7 @@ pub(super) fn parse(domain: &Element) -> Result<SourceVm, DescriptionError> {
     if !matches!(domain.attribute("id"), "" | "-1") {
         vm.warnings.push("the description was saved while the VM was running; make sure that it is off".to_owned());
     }
-    vm.check_settings(domain.settings(), &[&rules::RULES]);
+    vm.check_settings(xml_settings(domain), &[&rules::RULES]);
     Ok(vm)
 }
 

@@ -5,14 +5,16 @@ mod items;
 mod rules;
 mod vendors;
 
+use pollux_image::xml::Element;
+
 use self::items::{Item, kind};
 use super::{
     DescriptionError, SourceNic, SourceVm,
     setting_rules::{
         FLOPPY, PARALLEL_PORT, PCI_PASSTHROUGH, PERSISTENT_MEMORY, SERIAL_PORT, SOUND, Setting, USB, WATCHDOG,
+        xml_settings,
     },
     text::{self, is_true, number},
-    xml::Element,
 };
 
 const ISO: &str = "the ISO in its CD-ROM drive";
@@ -219,7 +221,7 @@ impl Ovf<'_> {
             let value = if has_content { "yes" } else { element.text() };
             vm.check_settings([Setting { key: section_name(element), value }], &[&rules::SECTIONS]);
         }
-        vm.check_settings(self.system.child("machine").settings(), &[&rules::VIRTUALBOX]);
+        vm.check_settings(xml_settings(self.system.child("machine")), &[&rules::VIRTUALBOX]);
 
         if has_properties(self.system) || collections.into_iter().any(has_properties) {
             vm.skip("the vApp properties; an appliance that is configured through them starts with its defaults");

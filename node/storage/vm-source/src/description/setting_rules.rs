@@ -4,6 +4,8 @@
 //! over or harmless, and describe those that are lost. **A key without a rule is reported**, so a rule that is missing
 //! costs a warning, and never hides a loss.
 
+use pollux_image::xml::Element;
+
 use super::SourceVm;
 
 /// Maximum length of an unknown key in a warning, in characters.
@@ -40,6 +42,30 @@ pub(super) struct Setting<'a> {
     /// In lower case.
     pub(super) key: String,
     pub(super) value: &'a str,
+}
+
+/// Everything in an element, with keys such as `devices/disk@type`. An empty element has the value `yes`.
+pub(super) fn xml_settings(element: &Element) -> Vec<Setting<'_>> {
+    let mut settings = Vec::new();
+    add_xml_settings(element, "", &mut settings);
+    settings
+}
+
+fn add_xml_settings<'a>(element: &'a Element, path: &str, settings: &mut Vec<Setting<'a>>) {
+    for (name, value) in &element.attributes {
+        settings.push(Setting { key: format!("{path}@{name}"), value: value.trim() });
+    }
+    if !element.text().is_empty() {
+        settings.push(Setting { key: path.to_owned(), value: element.text() });
+    } else if element.attributes.is_empty() && element.children.is_empty() && !path.is_empty() {
+        settings.push(Setting { key: path.to_owned(), value: "yes" });
+    }
+    for child in &element.children {
+        // Long names, deeply nested, would multiply the size of the description.
+        let path =
+            if path.is_empty() { format!("{:.64}", child.name) } else { format!("{path:.128}/{:.64}", child.name) };
+        add_xml_settings(child, &path, settings);
+    }
 }
 
 /// The rules of a format. Each string has patterns, separated by spaces. A pattern is a key with `#` for each number,

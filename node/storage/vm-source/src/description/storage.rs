@@ -1,6 +1,8 @@
 //! Finds the file or device of a volume in its hypervisor's storage configuration.
 
-use super::{StorageVolume, text, xml};
+use pollux_image::xml;
+
+use super::{StorageVolume, text};
 
 /// A volume has no path.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

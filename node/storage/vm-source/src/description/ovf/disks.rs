@@ -2,13 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use pollux_image::{
+    ovf::{disk_declarations, referenced_file},
+    xml::Element,
+};
+
 use super::{
     Ovf, bytes,
     items::{Item, applies, kind},
     sections,
 };
 use crate::description::{
-    DEVICES_MAX, DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceVm, text::is_true, xml::Element,
+    DEVICES_MAX, DescriptionError, DiskBus, DiskContent, DiskTrait, SourceDisk, SourceVm, text::is_true,
 };
 
 /// The last part of a reference such as `ovf:/disk/vmdisk1`.
@@ -67,9 +72,8 @@ impl<'a> Medium<'a> {
 impl Ovf<'_> {
     /// Adds the boot disk, and then the others in the order of their controllers.
     pub(super) fn add_disks(&self, vm: &mut SourceVm) -> Result<(), DescriptionError> {
-        let declared = self.envelope.find(&|element| {
-            matches!(element.name.as_str(), "disk" | "shareddisk") && !element.attribute("diskid").is_empty()
-        });
+        let mut declared = disk_declarations(self.envelope);
+        declared.retain(|disk| !disk.attribute("diskid").is_empty());
         if declared.len() > 4 * DEVICES_MAX {
             return Err(DescriptionError::TooManyDevices);
         }
@@ -168,9 +172,8 @@ impl Ovf<'_> {
     }
 
     fn file(&self, reference: &str) -> Result<DiskContent, DescriptionError> {
-        let mut files = self.envelope.child("references").all("file");
-        match files.find(|file| file.attribute("id") == reference || file.attribute("href") == reference) {
-            Some(file) => Ok(DiskContent::File(file.attribute("href").to_owned())),
+        match referenced_file(self.envelope, reference) {
+            Some(href) => Ok(DiskContent::File(href.to_owned())),
             None => Err(DescriptionError::DanglingReference(reference.to_owned())),
         }
     }

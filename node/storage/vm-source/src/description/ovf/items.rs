@@ -1,6 +1,8 @@
 //! The devices of an OVF's hardware section, as its default deployment option has them.
 
-use crate::description::{DEVICES_MAX, DescriptionError, xml::Element};
+use pollux_image::xml::Element;
+
+use crate::description::{DEVICES_MAX, DescriptionError};
 
 /// Values of `ResourceType` (CIM_ResourceAllocationSettingData).
 pub(super) mod kind {

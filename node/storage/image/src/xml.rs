@@ -7,25 +7,36 @@ use quick_xml::{
     events::{BytesStart, Event},
 };
 
-use super::{DescriptionError, setting_rules::Setting};
-
 /// Maximum nesting. VirtualBox nests its snapshots.
 const DEPTH_MAX: usize = 128;
+/// Maximum number of elements and attributes together. Each takes many times its length in memory.
+const NODES_MAX: usize = 200_000;
 
+/// The text is not well-formed, or is over a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("is not well-formed XML (line {line})")]
+pub struct MalformedXml {
+    /// The line at which parsing stopped, from 1.
+    pub line: usize,
+}
+
+/// An element, with all that is inside it.
 #[derive(Debug, Default)]
-pub(super) struct Element {
+pub struct Element {
     /// In lower case, without its prefix.
-    pub(super) name: String,
-    attributes: Vec<(String, String)>,
+    pub name: String,
+    /// Names and values. The names are written like the element's.
+    pub attributes: Vec<(String, String)>,
     text: String,
-    pub(super) children: Vec<Element>,
+    /// In the order of the document.
+    pub children: Vec<Element>,
 }
 
 impl Element {
     fn new(start: &BytesStart<'_>) -> Option<Self> {
         let lower = |name: &[u8]| String::from_utf8_lossy(name).to_ascii_lowercase();
         let mut attributes = Vec::new();
-        for attribute in start.attributes().with_checks(false) {
+        for attribute in start.attributes().with_checks(false).take(NODES_MAX) {
             let attribute = attribute.ok()?;
             let value = String::from_utf8_lossy(&attribute.value);
             // Some exporters leave an ampersand in a URL as it is.
@@ -38,32 +49,38 @@ impl Element {
     }
 
     /// The value of an attribute; empty if it has none.
-    pub(super) fn attribute(&self, name: &str) -> &str {
+    #[must_use]
+    pub fn attribute(&self, name: &str) -> &str {
         self.attributes.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.trim())
     }
 
-    pub(super) fn text(&self) -> &str {
+    /// The text directly inside it, trimmed.
+    #[must_use]
+    pub fn text(&self) -> &str {
         self.text.trim()
     }
 
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
+    /// The children of this name.
+    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
         self.children.iter().filter(move |child| child.name == name)
     }
 
     /// The first child of this name, or an empty element.
-    pub(super) fn child(&self, name: &str) -> &Self {
+    #[must_use]
+    pub fn child(&self, name: &str) -> &Self {
         static NONE: Element =
             Element { name: String::new(), attributes: Vec::new(), text: String::new(), children: Vec::new() };
         self.children.iter().find(|child| child.name == name).unwrap_or(&NONE)
     }
 
     /// False for the empty element that [`Self::child`] returns for a missing child.
-    pub(super) fn exists(&self) -> bool {
+    #[must_use]
+    pub fn exists(&self) -> bool {
         !self.name.is_empty()
     }
 
     /// The outermost descendants that match, in order.
-    pub(super) fn find(&self, matches: &impl Fn(&Self) -> bool) -> Vec<&Self> {
+    pub fn find(&self, matches: &impl Fn(&Self) -> bool) -> Vec<&Self> {
         let mut found = Vec::new();
         for child in &self.children {
             if matches(child) {
@@ -75,37 +92,18 @@ impl Element {
         found
     }
 
-    pub(super) fn named(&self, name: &str) -> Vec<&Self> {
+    /// The outermost descendants of this name.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Vec<&Self> {
         self.find(&|element| element.name == name)
-    }
-
-    /// Everything in the element, with keys such as `devices/disk@type`. An empty element has the value `yes`.
-    pub(super) fn settings(&self) -> Vec<Setting<'_>> {
-        let mut settings = Vec::new();
-        self.add_settings("", &mut settings);
-        settings
-    }
-
-    fn add_settings<'a>(&'a self, path: &str, settings: &mut Vec<Setting<'a>>) {
-        for (name, value) in &self.attributes {
-            settings.push(Setting { key: format!("{path}@{name}"), value: value.trim() });
-        }
-        if !self.text().is_empty() {
-            settings.push(Setting { key: path.to_owned(), value: self.text() });
-        } else if self.attributes.is_empty() && self.children.is_empty() && !path.is_empty() {
-            settings.push(Setting { key: path.to_owned(), value: "yes" });
-        }
-        for child in &self.children {
-            // Long names, deeply nested, would multiply the size of the description.
-            let path =
-                if path.is_empty() { format!("{:.64}", child.name) } else { format!("{path:.128}/{:.64}", child.name) };
-            child.add_settings(&path, settings);
-        }
     }
 }
 
 /// Returns the root element.
-pub(super) fn parse(text: &str) -> Result<Element, DescriptionError> {
+///
+/// # Errors
+/// See [`MalformedXml`].
+pub fn parse(text: &str) -> Result<Element, MalformedXml> {
     let mut reader = Reader::from_str(text);
     let config = reader.config_mut();
     config.expand_empty_elements = true;
@@ -113,12 +111,18 @@ pub(super) fn parse(text: &str) -> Result<Element, DescriptionError> {
 
     // The elements whose end tag is still to come, the root first.
     let mut open: Vec<Element> = Vec::new();
+    let mut nodes = 0;
     loop {
         let offset = usize::try_from(reader.buffer_position()).unwrap_or(usize::MAX);
-        let malformed = || DescriptionError::Xml(1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count());
+        let malformed = || MalformedXml { line: 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count() };
         let content = match reader.read_event().map_err(|_| malformed())? {
             Event::Start(start) if open.len() < DEPTH_MAX => {
-                open.push(Element::new(&start).ok_or_else(malformed)?);
+                let element = Element::new(&start).ok_or_else(malformed)?;
+                nodes += 1 + element.attributes.len();
+                if nodes > NODES_MAX {
+                    return Err(malformed());
+                }
+                open.push(element);
                 continue;
             }
             Event::End(_) => {
