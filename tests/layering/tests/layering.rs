@@ -80,7 +80,7 @@ agent: qemu vm_admission_check
 replication: guest_traits memory_verification
 net: bridge_mtu netlink
 net: frame_forwarder nic_port_task tap_monitor
-image: archive convert detect file_export_to_qemu_img file_slice header import_source incremental info_crosscheck truncation
+image: convert file_export_to_qemu_img file_slice header import_source incremental
 lab: error resource_names
 ";
 

@@ -7,20 +7,22 @@
 pub(crate) mod ova_manifest;
 pub(crate) mod tar_entries;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 
 use self::{
-    ova_manifest::OvaManifest,
-    tar_entries::{ArchiveEntries, ArchiveEntry},
+    ova_manifest::{OvaFileChecksum, OvaManifest},
+    tar_entries::{ArchiveEntries, ArchiveEntry, FILES_MAX},
 };
 use crate::{
-    detect::{self, DetectedImage},
+    detect::{self, DetectedImage, is_tar},
     file_slice::{FileSlice, ImageReadError},
     header::{HEAD_BYTES, ImageRefusal},
     import_source::ImportSourceError,
+    layered::{NamedFile, ReferencedFiles},
     ovf,
+    references::{Reference, references},
 };
 
 /// Extensions of files that are never disks.
@@ -28,9 +30,62 @@ const NON_DISK_EXTENSIONS: [&str; 5] = ["ovf", "mf", "cert", "nvram", "iso"];
 /// Extensions that mark a file as a disk even if it cannot be imported.
 const DISK_EXTENSIONS: [&str; 8] = ["vmdk", "qcow2", "raw", "img", "vhd", "vhdx", "vdi", "qed"];
 
-/// Tells whether a file that begins with `head` is a tar archive.
-pub(crate) fn is_tar(head: &[u8]) -> bool {
-    head.get(257..).is_some_and(|rest| rest.starts_with(b"ustar"))
+/// The only disk of an archive.
+#[derive(Debug, Clone)]
+pub(crate) struct ArchivedDisk {
+    /// Its first file, with its chunks joined.
+    pub(crate) file: ArchiveEntry,
+    /// The checksums that remain to be verified.
+    pub(crate) checksums: Vec<OvaFileChecksum>,
+    entries: ArchiveEntries,
+}
+
+/// The files of an archive, as if its path were a directory. No name leads out of it.
+pub(crate) struct ArchivedFiles {
+    path: PathBuf,
+    entries: ArchiveEntries,
+}
+
+/// The first file of a disk.
+struct DiskFile {
+    whole: ArchiveEntry,
+    /// The files that a manifest has to list: the whole file, or the chunks into which it is split.
+    stored: Vec<ArchiveEntry>,
+}
+
+impl ArchivedDisk {
+    /// The files that the disk may refer to. `path` is the archive.
+    pub(crate) fn siblings(&self, path: &Path) -> ArchivedFiles {
+        ArchivedFiles { path: path.to_owned(), entries: self.entries.clone() }
+    }
+}
+
+impl ReferencedFiles for ArchivedFiles {
+    fn open(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError> {
+        let referrer = from.strip_prefix(&self.path).unwrap_or(from).to_string_lossy();
+        match self.entries.find(&referrer, name) {
+            Some(entry) if entry.name != referrer => {
+                Ok(NamedFile { path: self.path.join(&entry.name), data: entry.data.clone() })
+            }
+            Some(_) | None => {
+                Err(ImportSourceError::at(from, ImageRefusal::NotInArchive { name: tar_entries::normalise(name) }))
+            }
+        }
+    }
+
+    fn open_or_copy(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError> {
+        self.open(from, name).or_else(|_| self.open(from, base_name(name)))
+    }
+}
+
+impl DiskFile {
+    fn unsplit(file: &ArchiveEntry) -> Self {
+        Self { whole: file.clone(), stored: vec![file.clone()] }
+    }
+}
+
+fn base_name(name: &str) -> &str {
+    name.rsplit(['/', '\\']).next().unwrap_or(name)
 }
 
 /// The files in a tar archive; `None` if `file` is not one. Blocks.
@@ -65,36 +120,27 @@ pub fn verify_with_manifest(
     verify().map_err(|error| ImportSourceError::at(path, error))
 }
 
-/// The only disk in an archive, with the checksums that remain to be verified.
-pub(crate) fn find_disk(archive: &FileSlice) -> Result<DetectedImage, ImageReadError> {
+/// Finds the only disk in an archive, and its checksums.
+pub(crate) fn find_disk(archive: &FileSlice) -> Result<ArchivedDisk, ImageReadError> {
     let entries = ArchiveEntries::list(archive)?;
     let descriptor = entries.find_unique("ovf")?;
     let disk = only_disk(&entries, descriptor)?;
-
-    let head = disk.data.head(HEAD_BYTES)?;
-    let (format, image) = detect::disk_format(disk.data.clone(), &head).map_err(|error| match error {
-        ImageReadError::Refused(reason) => {
-            ImageRefusal::ArchivedDisk { name: disk.name.clone(), reason: Box::new(reason) }.into()
-        }
-        ImageReadError::Read(_) => error,
-    })?;
 
     // A manifest must cover the disk, but may leave out the descriptor.
     let mut checksums = Vec::new();
     if let Some(file) = entries.find_unique("mf")? {
         let manifest = OvaManifest::read(&entries, file)?;
-        let unlisted = || ImageRefusal::NotInManifest { manifest: file.name.clone(), name: disk.name.clone() };
         checksums.extend(descriptor.and_then(|descriptor| manifest.checksum(descriptor)));
-        checksums.push(manifest.checksum(disk).ok_or_else(unlisted)?);
+        for stored in &disk.stored {
+            let unlisted = || ImageRefusal::NotInManifest { manifest: file.name.clone(), name: stored.name.clone() };
+            checksums.push(manifest.checksum(stored).ok_or_else(unlisted)?);
+        }
     }
-    Ok(DetectedImage { format, image, checksums })
+    Ok(ArchivedDisk { file: disk.whole, checksums, entries })
 }
 
 /// Picks the disk: the one that the descriptor declares, or else the one that looks like a disk, or else an ISO image.
-fn only_disk<'a>(
-    entries: &'a ArchiveEntries,
-    descriptor: Option<&ArchiveEntry>,
-) -> Result<&'a ArchiveEntry, ImageReadError> {
+fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Result<DiskFile, ImageReadError> {
     let mut disks = match descriptor {
         Some(descriptor) => declared_disks(entries, descriptor)?,
         None => Vec::new(),
@@ -103,43 +149,62 @@ fn only_disk<'a>(
         disks = guess_disks(entries)?;
     }
     if disks.is_empty() && descriptor.is_none() {
-        disks.extend(entries.find_unique("iso")?);
+        disks.extend(entries.find_unique("iso")?.map(DiskFile::unsplit));
     }
-    match disks[..] {
-        [disk] => Ok(disk),
-        [] => Err(ImageRefusal::NoDisk.into()),
-        _ => Err(ImageRefusal::MultipleDisks { names: tar_entries::names(&disks) }.into()),
+
+    // An extent or a backing file is a part of the disk that names it.
+    let parts = referenced_names(entries, &disks)?;
+    disks.retain(|disk| !parts.contains(&disk.whole.name));
+    if disks.len() > 1 {
+        let files: Vec<_> = disks.iter().map(|disk| &disk.whole).collect();
+        return Err(ImageRefusal::MultipleDisks { names: tar_entries::names(&files) }.into());
     }
+    disks.pop().ok_or_else(|| ImageRefusal::NoDisk.into())
 }
 
 /// The files that the OVF descriptor declares as disks. Some exporters list ISO images among them.
-fn declared_disks<'a>(
-    entries: &'a ArchiveEntries,
-    descriptor: &ArchiveEntry,
-) -> Result<Vec<&'a ArchiveEntry>, ImageReadError> {
+fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result<Vec<DiskFile>, ImageReadError> {
     let invalid = |reason| ImageRefusal::Ovf { name: descriptor.name.clone(), reason };
-    let mut disks = Vec::new();
+    let mut disks: Vec<DiskFile> = Vec::new();
     for href in ovf::disk_files(&descriptor.text()?).map_err(invalid)? {
         if tar_entries::has_extension(&href, "iso") {
             continue;
         }
-        // It should be a URL, but not every exporter escapes it.
-        let unescaped = percent_decode_str(&href).decode_utf8_lossy();
-        let names = [href.as_str(), &unescaped];
-        let find = |suffix| names.iter().find_map(|name| entries.find(descriptor, &format!("{name}{suffix}")));
-        let Some(disk) = find("") else {
-            let name = tar_entries::normalise(&unescaped);
-            let is_chunked = find(".000000000").is_some();
-            let refusal = if is_chunked { ImageRefusal::Chunked { name } } else { ImageRefusal::MissingDisk { name } };
-            return Err(refusal.into());
-        };
-        disks.push(disk);
+        let disk = declared_file(entries, descriptor, &href)?;
+        // Two spellings may lead to one file.
+        if !disks.iter().any(|earlier| earlier.whole.name == disk.whole.name) {
+            disks.push(disk);
+        }
     }
     Ok(disks)
 }
 
+/// Finds the file that the descriptor calls `href`, or else its chunks.
+fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str) -> Result<DiskFile, ImageRefusal> {
+    // It should be a URL, but not every exporter escapes it.
+    let unescaped = percent_decode_str(href).decode_utf8_lossy();
+    let names = [href, &unescaped];
+    let find = |suffix: &str| names.iter().find_map(|name| entries.find(&descriptor.name, &format!("{name}{suffix}")));
+    let missing = |suffix: &str| ImageRefusal::MissingDisk { name: tar_entries::normalise(&unescaped) + suffix };
+    if let Some(file) = find("") {
+        return Ok(DiskFile::unsplit(file));
+    }
+
+    let chunk_suffix = |number: usize| format!(".{number:09}");
+    let chunks: Vec<_> = (0..FILES_MAX).map_while(|number| find(&chunk_suffix(number))).cloned().collect();
+    let Some(first) = chunks.first() else { return Err(missing("")) };
+    // If the next chunk exists, this is a gap and not the end of the file.
+    if find(&chunk_suffix(chunks.len() + 1)).is_some() {
+        return Err(missing(&chunk_suffix(chunks.len())));
+    }
+
+    let name = first.name.trim_end_matches(&chunk_suffix(0)).to_owned();
+    let data = FileSlice::joined(chunks.iter().map(|chunk| chunk.data.clone()).collect());
+    Ok(DiskFile { whole: ArchiveEntry { name, data }, stored: chunks })
+}
+
 /// The files that are disks by their content or by their name, as in `system.vmdk.gz`.
-fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<&ArchiveEntry>, ImageReadError> {
+fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskFile>, ImageReadError> {
     let mut disks = Vec::new();
     for entry in entries.iter() {
         let ends_in_any =
@@ -148,17 +213,37 @@ fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<&ArchiveEntry>, ImageRead
             continue;
         }
         let stem = entry.name.rsplit_once('.').map_or("", |(stem, _)| stem);
-        let is_disk = match detect::disk_format(entry.data.clone(), &entry.data.head(HEAD_BYTES)?) {
-            Ok(_) | Err(ImageReadError::Refused(ImageRefusal::TruncatedDisk { .. })) => true,
-            Err(ImageReadError::Refused(ImageRefusal::Unsupported { .. })) if ends_in_any(stem, &DISK_EXTENSIONS) => {
-                true
-            }
-            Err(ImageReadError::Refused(_)) => ends_in_any(&entry.name, &DISK_EXTENSIONS),
+        let is_named_as_disk = ends_in_any(&entry.name, &DISK_EXTENSIONS);
+        let is_named_as_packed_disk = is_named_as_disk || ends_in_any(stem, &DISK_EXTENSIONS);
+        let is_disk = match detect::recognise(&entry.data, &entry.data.head(HEAD_BYTES)?) {
+            Ok(DetectedImage::Parsed(..) | DetectedImage::Other)
+            | Err(ImageReadError::Refused(ImageRefusal::TruncatedDisk { .. })) => true,
+            Ok(DetectedImage::Compressed) => is_named_as_packed_disk || entries.files.len() == 1,
+            Err(ImageReadError::Refused(ImageRefusal::Unsupported { .. })) => is_named_as_packed_disk,
+            Err(ImageReadError::Refused(_)) => is_named_as_disk,
             Err(error) => return Err(error),
         };
         if is_disk {
-            disks.push(entry);
+            disks.push(DiskFile::unsplit(entry));
         }
     }
     Ok(disks)
+}
+
+/// The names of the archive's files that one of `disks` refers to.
+fn referenced_names(entries: &ArchiveEntries, disks: &[DiskFile]) -> Result<Vec<String>, ImageReadError> {
+    let mut names = Vec::new();
+    for DiskFile { whole, .. } in disks {
+        // A descriptor can list thousands of files, but the archive does not have them.
+        for reference in references(&whole.data.head(HEAD_BYTES)?).into_iter().take(FILES_MAX) {
+            let (Reference::Parent(name) | Reference::Extent(name)) = &reference;
+            let found = entries.find(&whole.name, name).or_else(|| entries.find(&whole.name, base_name(name)));
+            if let Some(file) = found
+                && file.name != whole.name
+            {
+                names.push(file.name.clone());
+            }
+        }
+    }
+    Ok(names)
 }

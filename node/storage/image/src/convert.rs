@@ -1,4 +1,4 @@
-//! Imports an image into a volume, or exports a volume as an image, and verifies the result.
+//! Lets `qemu-img` copy and compare disks, and exports a volume as an image.
 
 use std::{
     fs::File,
@@ -22,11 +22,10 @@ use crate::{
     empty_qcow2,
     file_export_to_qemu_img::FileDisk,
     file_slice::FileSlice,
-    header::{DiskImageFormat, ImageRefusal},
-    import_source::{ImportSourceError, SourceImage},
-    info_crosscheck,
+    header::DiskImageFormat,
+    import_source::ImportSourceError,
     qcow2::CLUSTER,
-    qemu_img::{QemuImg, QemuImgError, QemuImgExit},
+    qemu_img::{QemuImg, QemuImgError, QemuImgExit, QemuImgInput},
     writeback_limit::WritebackLimiter,
 };
 
@@ -126,146 +125,26 @@ impl ImageConvertError {
     }
 }
 
-/// An image whose header agrees with `qemu-img`.
-#[derive(Debug, Clone)]
-pub struct InspectedImage {
-    source: SourceImage,
+/// A run of `qemu-img` over two disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QemuImgPass {
+    /// Copies the first to the second, which is all holes.
+    Convert,
+    /// Only reads both.
+    Compare,
 }
 
-impl InspectedImage {
-    /// Runs `qemu-img info` and compares it with the header. The virtual size may be up to `size_max` bytes.
-    ///
-    /// # Errors
-    /// The image is refused, with the reason.
-    pub async fn inspect(tool: &QemuImg, source: SourceImage, size_max: u64) -> Result<Self, ImageConvertError> {
-        let header = source.header();
-        if header.size > size_max {
-            return Err(source.refuse(ImageRefusal::TooLarge { size: header.size, max: size_max }).into());
+impl QemuImgPass {
+    /// The arguments before the two disks. `target` is the format of the second.
+    pub(crate) fn arguments<'a>(self, target: DiskImageFormat) -> Vec<&'a str> {
+        match self {
+            Self::Convert => vec!["convert", "-n", "--target-is-zero", "-O", target.as_str()],
+            Self::Compare => vec!["compare", "-q"],
         }
-
-        let (ours, theirs) = socket_pair()?;
-        let mut disk = FileDisk::new(source.image.clone());
-        let stop = CancellationToken::new();
-        let options = serve_options(true);
-        let node = block_node(header.format, 0);
-        let inspecting = async {
-            let output = tool.inspect(&["info", "--output=json", &node], theirs).await;
-            stop.cancel();
-            output
-        };
-        let (output, _) = tokio::join!(inspecting, serve(ours, &mut disk, &options, &stop));
-
-        let output = output.map_err(|error| classify_error(&source, error))?;
-        info_crosscheck::check(&output, &header).map_err(|refused| source.refuse(refused))?;
-        Ok(Self { source })
-    }
-
-    /// Makes sure that the file does not end before data that belongs to the disk in it. Reads all of the image's
-    /// tables, which takes seconds for a terabyte.
-    ///
-    /// # Errors
-    /// The image is cut off, or cannot be read.
-    pub async fn check_complete(self) -> Result<UntruncatedImage, ImageConvertError> {
-        let stop = CancellationToken::new();
-        let source = self.source.clone();
-        let stopped = stop.clone();
-        // Dropping this future does not end the blocking task, but the token does.
-        let _guard = stop.drop_guard();
-        let checked = tokio::task::spawn_blocking(move || source.check_complete(&stopped)).await;
-        checked.map_err(ImageConvertError::io("reading the image's tables"))??;
-        Ok(UntruncatedImage(self))
-    }
-
-    /// The size of the disk in it, in bytes.
-    #[must_use]
-    pub fn size(&self) -> u64 {
-        self.source.header().size
-    }
-
-    /// The format.
-    #[must_use]
-    pub fn format(&self) -> DiskImageFormat {
-        self.source.header().format
-    }
-
-    /// The length of the file, in bytes.
-    #[must_use]
-    pub fn file_bytes(&self) -> u64 {
-        self.source.bytes()
     }
 }
 
-/// An image that is complete.
-#[derive(Debug, Clone)]
-pub struct UntruncatedImage(InspectedImage);
-
-/// Fills `volume`, all of which must be holes, with what is in an image, and compares the two. At most `data_max` bytes
-/// are written.
-///
-/// # Errors
-/// See [`ImageConvertError`].
-pub async fn import<D: BlockBackend + ?Sized>(
-    tool: &QemuImg,
-    UntruncatedImage(image): &UntruncatedImage,
-    volume: &mut D,
-    data_max: u64,
-    progress: &watch::Sender<ImageConvertProgress>,
-) -> Result<ImageConvertReport, ImageConvertError> {
-    let size = image.size();
-    let volume_size = volume.size();
-    if volume_size < size {
-        return Err(ImageConvertError::TooSmall { volume: volume_size, image: size });
-    }
-
-    let mut file = FileDisk::new(image.source.image.clone());
-    let mut source = MeteredDisk::new(&mut file, progress, None);
-    source.counts_reads = true;
-    let mut written = MeteredDisk::new(volume, progress, Some(data_max));
-    let converted = convert(tool, (&mut source, image.format()), (&mut written, DiskImageFormat::Raw)).await?;
-    // Before the exit status, because `qemu-img` sees the limit only as a failed write.
-    if written.exceeded {
-        return Err(ImageConvertError::TooMuchData { max: data_max });
-    }
-    converted.into_output().map_err(|error| classify_error(&image.source, error))?;
-    let written_bytes = progress.borrow().written_bytes;
-    perform(volume, DiskOp::Flush).await?;
-    image.source.check_unchanged()?;
-
-    progress.send_modify(ImageConvertProgress::begin_comparing);
-    let mut compared = MeteredDisk::new(volume, progress, None);
-    compare(tool, (&mut source, image.format()), (&mut compared, DiskImageFormat::Raw)).await?;
-    image.source.check_unchanged()?;
-    Ok(ImageConvertReport { size, written_bytes })
-}
-
-/// Turns an error of `qemu-img` into a refusal of the image, if the image is the cause.
-fn classify_error(source: &SourceImage, error: QemuImgError) -> ImageConvertError {
-    match error.image_error() {
-        Some(reason) => source.refuse(ImageRefusal::Unreadable { message: reason.to_owned() }).into(),
-        None => error.into(),
-    }
-}
-
-/// A disk, and the format of its content.
-type FormattedDisk<'a, D> = (&'a mut D, DiskImageFormat);
-
-/// Lets `qemu-img` copy a disk to another that is all holes.
-async fn convert(
-    tool: &QemuImg,
-    from: FormattedDisk<'_, impl BlockBackend>,
-    to: FormattedDisk<'_, impl BlockBackend>,
-) -> Result<QemuImgExit, ImageConvertError> {
-    let (_, to_format) = to;
-    run_on_disks(tool, &["convert", "-n", "--target-is-zero", "-O", to_format.as_str()], from, to, false).await
-}
-
-/// Lets `qemu-img` compare two disks.
-async fn compare(
-    tool: &QemuImg,
-    one: FormattedDisk<'_, impl BlockBackend>,
-    other: FormattedDisk<'_, impl BlockBackend>,
-) -> Result<(), ImageConvertError> {
-    let exit = run_on_disks(tool, &["compare", "-q"], one, other, true).await?;
+pub(crate) fn comparison_result(exit: QemuImgExit) -> Result<(), ImageConvertError> {
     match exit.status.code() {
         Some(0) => Ok(()),
         Some(1) => Err(ImageConvertError::Mismatch),
@@ -273,24 +152,27 @@ async fn compare(
     }
 }
 
-/// Lets `qemu-img` work on two disks; it only reads the first, and with `read_only` the second, too.
+/// A disk, and the format of its content.
+type FormattedDisk<'a, D> = (&'a mut D, DiskImageFormat);
+
 async fn run_on_disks(
     tool: &QemuImg,
-    args: &[&str],
+    pass: QemuImgPass,
     (from, from_format): FormattedDisk<'_, impl BlockBackend>,
     (to, to_format): FormattedDisk<'_, impl BlockBackend>,
-    read_only: bool,
 ) -> Result<QemuImgExit, ImageConvertError> {
     let (from_ours, from_theirs) = socket_pair()?;
     let (to_ours, to_theirs) = socket_pair()?;
     let stop = CancellationToken::new();
     let from_options = serve_options(true);
-    let to_options = serve_options(read_only);
+    let to_options = serve_options(pass == QemuImgPass::Compare);
     let nodes = [block_node(from_format, 0), block_node(to_format, 1)];
-    let args: Vec<&str> = args.iter().copied().chain(nodes.iter().map(String::as_str)).collect();
+    let mut args = pass.arguments(to_format);
+    args.extend(nodes.iter().map(String::as_str));
 
     let work = async {
-        let exit = tool.run(tool.limits, &args, (from_theirs, to_theirs)).await;
+        let input = QemuImgInput { first: from_theirs, others: Vec::new() };
+        let exit = tool.run(tool.limits, &args, input, to_theirs).await;
         stop.cancel();
         exit
     };
@@ -334,7 +216,8 @@ async fn export_qcow2<D: BlockBackend + ?Sized>(
     perform(&mut target, DiskOp::Write { offset: 0, data, durable: false }).await?;
 
     let mut written = MeteredDisk::new(&mut target, progress, None);
-    convert(tool, (&mut volume, DiskImageFormat::Raw), (&mut written, DiskImageFormat::Qcow2)).await?.into_output()?;
+    let source = (&mut volume, DiskImageFormat::Raw);
+    run_on_disks(tool, QemuImgPass::Convert, source, (&mut written, DiskImageFormat::Qcow2)).await?.into_output()?;
     // A cluster whose end is zeros may have been written in part only.
     let sized = file.metadata().and_then(|meta| file.set_len(meta.len().next_multiple_of(CLUSTER)));
     sized.map_err(ImageConvertError::io("sizing the file"))?;
@@ -342,7 +225,8 @@ async fn export_qcow2<D: BlockBackend + ?Sized>(
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(ImageConvertProgress::begin_comparing);
-    compare(tool, (&mut volume, DiskImageFormat::Raw), (&mut target, DiskImageFormat::Qcow2)).await?;
+    let source = (&mut volume, DiskImageFormat::Raw);
+    comparison_result(run_on_disks(tool, QemuImgPass::Compare, source, (&mut target, DiskImageFormat::Qcow2)).await?)?;
     Ok(ImageConvertReport { size, written_bytes })
 }
 
@@ -445,7 +329,7 @@ pub(crate) fn nbd_node(descriptor: RawFd) -> Value {
 }
 
 /// Counts the traffic of a disk, syncs it at intervals, and refuses writes beyond a limit.
-struct MeteredDisk<'a, D: ?Sized> {
+pub(crate) struct MeteredDisk<'a, D: ?Sized> {
     disk: &'a mut D,
     /// Size that the client sees, in bytes.
     size: u64,
@@ -455,15 +339,19 @@ struct MeteredDisk<'a, D: ?Sized> {
     left: Option<u64>,
     /// The completions of writes beyond the limit, until the next poll.
     refused: Vec<DiskOpCompletion>,
-    exceeded: bool,
+    pub(crate) exceeded: bool,
     writeback: WritebackLimiter,
 }
 
 impl<'a, D: BlockBackend + ?Sized> MeteredDisk<'a, D> {
-    fn new(disk: &'a mut D, progress: &'a watch::Sender<ImageConvertProgress>, left: Option<u64>) -> Self {
+    pub(crate) fn new(disk: &'a mut D, progress: &'a watch::Sender<ImageConvertProgress>, left: Option<u64>) -> Self {
         let size = disk.size();
         let writeback = WritebackLimiter::default();
         Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false, writeback }
+    }
+
+    pub(crate) fn counting_reads(disk: &'a mut D, progress: &'a watch::Sender<ImageConvertProgress>) -> Self {
+        Self { counts_reads: true, ..Self::new(disk, progress, None) }
     }
 }
 

@@ -8,32 +8,68 @@ use std::{
     process::Stdio,
 };
 
+use tokio_util::sync::CancellationToken;
+
 use crate::{
     convert::ImageConvertError,
+    detect,
     file_slice::FileSlice,
     header::ImageRefusal,
     import_source::ImportSourceError,
     qemu_img::{QemuImg, one_line},
 };
 
-/// Magic numbers, each with its program and the Debian package of that.
-const PROGRAMS: [(&[u8], &str, &str); 4] = [
-    (b"\x1f\x8b\x08", "gzip", "gzip"),
-    (b"\xfd7zXZ\0", "xz", "xz-utils"),
-    (b"\x28\xb5\x2f\xfd", "zstd", "zstd"),
-    (b"BZh", "bzip2", "bzip2"),
-];
+/// Maximum size of an unpacked file, in bytes: that of a volume.
+const UNPACKED_BYTES_MAX: u64 = 16 << 40;
 const CHUNK_BYTES: usize = 256 << 10;
 /// Unpacking leaves this fraction of the file system free, which may also hold a node's log or a pool.
 const RESERVE_DIVISOR: u64 = 20;
 /// The most that it leaves free, in bytes.
 const RESERVE_BYTES_MAX: u64 = 8 << 30;
 
+/// The place where compressed files are unpacked. All methods block.
+pub trait UnpackSpace {
+    /// The directory, for messages.
+    fn directory(&self) -> PathBuf;
+
+    /// Creates a file without a name.
+    ///
+    /// # Errors
+    /// Those of its storage.
+    fn create_file(&mut self) -> io::Result<File>;
+
+    /// Claims the space for `bytes` more of `file`.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::StorageFull`] if there is too little.
+    fn reserve(&mut self, file: &File, bytes: u64) -> io::Result<()>;
+}
+
+/// `$TMPDIR`, or else /var/tmp.
+struct TemporaryDirectory;
+
+impl UnpackSpace for TemporaryDirectory {
+    fn directory(&self) -> PathBuf {
+        std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
+    }
+
+    fn create_file(&mut self) -> io::Result<File> {
+        tempfile::tempfile_in(self.directory())
+    }
+
+    /// Fails if the file system is down to its reserve. Others may be filling it, too.
+    fn reserve(&mut self, file: &File, _bytes: u64) -> io::Result<()> {
+        let space = rustix::fs::fstatvfs(file)?;
+        let size = space.f_blocks.saturating_mul(space.f_frsize);
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let reserve = (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
+        if free < reserve { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
 /// The program that unpacks `file`, and its package; `None` if the file is not compressed.
 fn program_for(file: &FileSlice) -> io::Result<Option<(&'static str, &'static str)>> {
-    let head = file.head(8)?;
-    let found = PROGRAMS.into_iter().find(|(magic, ..)| head.starts_with(magic));
-    Ok(found.map(|(_, program, package)| (program, package)))
+    Ok(detect::decompressor(&file.head(8)?))
 }
 
 /// True for a file that [`decompress`] unpacks. Blocks.
@@ -44,16 +80,22 @@ pub fn is_compressed(path: &Path, file: &FileSlice) -> Result<bool, ImportSource
     program_for(file).map(|program| program.is_some()).map_err(|error| ImportSourceError::at(path, error))
 }
 
-/// The content of a file: up to `bytes_max` in an unlinked sparse file in `$TMPDIR` or /var/tmp if it is compressed,
+/// The content of a file: an unlinked sparse file in `$TMPDIR` or /var/tmp if it is compressed,
 /// otherwise the file itself. The program runs in the sandbox of `tool`. Blocks.
 ///
 /// # Errors
 /// The file is damaged or too large, the program is missing, or the directory would be nearly full.
-pub fn decompress(
+pub fn decompress(tool: &QemuImg, path: &Path, file: FileSlice) -> Result<FileSlice, ImageConvertError> {
+    decompress_into(tool, path, file, &mut TemporaryDirectory, &CancellationToken::new())
+}
+
+/// Like [`decompress`], but into `space`. Gives up at `stop`.
+pub(crate) fn decompress_into(
     tool: &QemuImg,
     path: &Path,
     file: FileSlice,
-    bytes_max: u64,
+    space: &mut dyn UnpackSpace,
+    stop: &CancellationToken,
 ) -> Result<FileSlice, ImageConvertError> {
     let refuse = |refusal| ImportSourceError::at(path, refusal);
     let unreadable = |error| ImportSourceError::at(path, error);
@@ -63,9 +105,8 @@ pub fn decompress(
         return Err(refuse(ImageRefusal::MissingProgram { package }).into());
     };
 
-    let failed = ImageConvertError::io::<io::Error>("unpacking it in $TMPDIR, or /var/tmp,");
-    let directory = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-    let unpacked = tempfile::tempfile_in(&directory).map_err(&failed)?;
+    let failed = ImageConvertError::io::<io::Error>("unpacking it into a temporary file");
+    let unpacked = space.create_file().map_err(&failed)?;
     let mut command = QemuImg { program, ..tool.clone() }.command(tool.limits).into_std();
     command.arg("-dc").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(&failed)?;
@@ -74,9 +115,9 @@ pub fn decompress(
     let (fed, written) = std::thread::scope(|scope| {
         let feeding = scope.spawn(|| feed(&file, input));
         // One byte more than the limit shows that the content exceeds it.
-        let limited = output.take(bytes_max.saturating_add(1));
+        let limited = output.take(UNPACKED_BYTES_MAX + 1);
         // Closing the output ends the program, and so the thread.
-        let written = write_sparse(limited, &unpacked);
+        let written = write_sparse(limited, &unpacked, space, stop);
         let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         (fed, written)
     });
@@ -86,12 +127,12 @@ pub fn decompress(
     fed.map_err(unreadable)?;
     let bytes = match written {
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            return Err(ImageConvertError::NoSpaceToUnpack { path: path.to_owned(), directory });
+            return Err(ImageConvertError::NoSpaceToUnpack { path: path.to_owned(), directory: space.directory() });
         }
         written => written.map_err(&failed)?,
     };
-    if bytes > bytes_max {
-        return Err(ImageConvertError::TooMuchData { max: bytes_max });
+    if bytes > UNPACKED_BYTES_MAX {
+        return Err(ImageConvertError::TooMuchData { max: UNPACKED_BYTES_MAX });
     }
     if !exit.status.success() {
         return Err(refuse(ImageRefusal::Unreadable { message: one_line(&exit.stderr) }).into());
@@ -112,26 +153,25 @@ fn feed(file: &FileSlice, mut input: std::process::ChildStdin) -> io::Result<()>
 }
 
 /// Copies `content` into `file`, with holes for chunks of zeros, and returns its length.
-fn write_sparse(mut content: impl Read, file: &File) -> io::Result<u64> {
+fn write_sparse(
+    mut content: impl Read,
+    file: &File,
+    space: &mut dyn UnpackSpace,
+    stop: &CancellationToken,
+) -> io::Result<u64> {
     let mut buffer = vec![0; CHUNK_BYTES];
     let zeros = vec![0; CHUNK_BYTES];
     let mut at = 0;
     while let bytes @ 1.. = content.read(&mut buffer)? {
+        if stop.is_cancelled() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
         if buffer[..bytes] != zeros[..bytes] {
-            check_reserve(file)?;
+            space.reserve(file, bytes as u64)?;
             file.write_all_at(&buffer[..bytes], at)?;
         }
         at += bytes as u64;
     }
     file.set_len(at)?;
     Ok(at)
-}
-
-/// Fails if the file system of `file` is down to its reserve. Others may be filling it, too.
-fn check_reserve(file: &File) -> io::Result<()> {
-    let space = rustix::fs::fstatvfs(file)?;
-    let size = space.f_blocks.saturating_mul(space.f_frsize);
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
-    let reserve = (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
-    if free < reserve { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }

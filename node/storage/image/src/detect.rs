@@ -3,13 +3,37 @@
 //! A raw disk has no header, so it is accepted only if it has a partition table, a boot sector or a file system.
 //! Anything else, such as a downloaded error page, gets a specific refusal.
 
+use std::io;
+
 use crate::{
-    archive::{self, ova_manifest::OvaFileChecksum},
     file_slice::{FileSlice, ImageReadError},
-    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, be32, be64, le64},
+    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le64},
+    vmdk_descriptor,
 };
 
-/// Unsupported file types: magic bytes, name and advice. Users can still declare one as raw.
+/// The formats that only `qemu-img` parses: the offset and the bytes of the magic number, and QEMU's driver.
+const OTHER_FORMATS: [(usize, &[u8], &str); 9] = [
+    (0, b"vhdxfile", "vhdx"),
+    (0, b"conectix", "vpc"),
+    (64, b"\x7f\x10\xda\xbe", "vdi"),
+    (0, b"QED\0", "qed"),
+    (0, b"QFI\xfb\0\0\0\x01", "qcow"),
+    (0, b"WithoutFreeSpace", "parallels"),
+    (0, b"WithouFreSpacExt", "parallels"),
+    (0, b"Bochs Virtual HD Image", "bochs"),
+    (0, b"#!/bin/sh\n#V2.0 Format\n", "cloop"),
+];
+
+/// Compressed files: the magic number, the program that unpacks them, and the Debian package of that.
+const COMPRESSIONS: [(&[u8], &str, &str); 4] = [
+    (b"\x1f\x8b\x08", "gzip", "gzip"),
+    (b"\xfd7zXZ\0", "xz", "xz-utils"),
+    (b"\x28\xb5\x2f\xfd", "zstd", "zstd"),
+    (b"BZh", "bzip2", "bzip2"),
+];
+
+/// Unsupported file types: magic bytes, name and advice. Users can still declare one as raw. A compressed file
+/// gets here only where it is not unpacked, as a backing file for example.
 const UNSUPPORTED: &[(&[u8], &str, &str)] = &[
     (b"\x1f\x8b", "compressed (gzip)", "unpack it first (`gunzip FILE`)"),
     (b"\xfd7zXZ\0", "compressed (xz)", "unpack it first (`unxz FILE`)"),
@@ -17,16 +41,11 @@ const UNSUPPORTED: &[(&[u8], &str, &str)] = &[
     (b"BZh", "compressed (bzip2)", "unpack it first (`bunzip2 FILE`)"),
     (b"PK\x03\x04", "a ZIP archive", "unpack it first (`unzip FILE`)"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", "unpack it first (`7z x FILE`)"),
-    (b"vhdxfile", "a VHDX image", CONVERT),
-    (b"conectix", "a dynamic VHD image", CONVERT),
-    (b"QED\0", "a QED image", CONVERT),
-    (b"COWD", "a legacy VMDK image", CONVERT),
-    (b"<<< ", "a VDI image", CONVERT),
+    (b"COWD", "a legacy VMDK image", "import it by its small descriptor file"),
+    (b"<<< ", "a damaged VDI image", DOWNLOAD_AGAIN),
     (b"LUKS\xba\xbe", "encrypted (LUKS)", "decrypt it first, or add `--format raw` if the guest will decrypt it"),
 ];
 const DOWNLOAD_AGAIN: &str = "check its content, and download the image again";
-const CONVERT: &str =
-    "add it with `pollux image add`, or convert it first (`qemu-img convert -O qcow2 FILE FILE.qcow2`)";
 
 /// Signatures of partition tables, boot sectors and file systems: byte offset and magic, as in libblkid.
 const DISK_SIGNATURES: &[(usize, &[u8])] = &[
@@ -60,14 +79,15 @@ const DISK_SIGNATURES: &[(usize, &[u8])] = &[
     (4086, b"SWAPSPACE2"),
 ];
 
-/// An image that was recognised.
+/// The content of a file that is not an archive.
 #[derive(Debug)]
-pub(crate) struct DetectedImage {
-    pub(crate) format: DiskImageFormat,
-    /// The part of the file that is the image.
-    pub(crate) image: FileSlice,
-    /// The checksums from its manifest, if it came with one.
-    pub(crate) checksums: Vec<OvaFileChecksum>,
+pub(crate) enum DetectedImage {
+    /// It is unknown until the file is unpacked.
+    Compressed,
+    /// An image whose header we parse, with the part of the file that it takes.
+    Parsed(DiskImageFormat, FileSlice),
+    /// One of the [other formats](other_format), or the descriptor of a VMDK.
+    Other,
 }
 
 /// The signature of a Linux kernel: byte offset and magic. Documentation/arch/x86/boot.rst of Linux.
@@ -78,26 +98,47 @@ pub(crate) fn has_magic(head: &[u8], at: usize, magic: &[u8]) -> bool {
     head.get(at..).is_some_and(|rest| rest.starts_with(magic))
 }
 
-/// Recognises a file.
-pub(crate) fn recognise(file: FileSlice) -> Result<DetectedImage, ImageReadError> {
-    let head = file.head(HEAD_BYTES)?;
-    if archive::is_tar(&head) {
-        return archive::find_disk(&file);
-    }
-    let (format, image) = disk_format(file, &head)?;
-    Ok(DetectedImage { format, image, checksums: Vec::new() })
+/// Tells whether a file that begins with `head` is a tar archive.
+pub(crate) fn is_tar(head: &[u8]) -> bool {
+    has_magic(head, 257, b"ustar")
 }
 
-/// The format and image range of a non-archive file that begins with `head`.
+/// The program that unpacks a file that begins with `head`, and its package; `None` if the file is not compressed.
+pub(crate) fn decompressor(head: &[u8]) -> Option<(&'static str, &'static str)> {
+    let (_, program, package) = COMPRESSIONS.into_iter().find(|(magic, ..)| head.starts_with(magic))?;
+    Some((program, package))
+}
+
+/// QEMU's driver for a file that begins with `head`, if it has a format that only `qemu-img` parses.
+pub(crate) fn other_format(file: &FileSlice, head: &[u8]) -> io::Result<Option<&'static str>> {
+    if let Some((.., driver)) = OTHER_FORMATS.into_iter().find(|(at, magic, _)| has_magic(head, *at, magic)) {
+        return Ok(Some(driver));
+    }
+    // A DMG has its magic number in its last sector.
+    let mut trailer = [0; 4];
+    file.read_at(&mut trailer, file.bytes.saturating_sub(SECTOR))?;
+    Ok((trailer == *b"koly").then_some("dmg"))
+}
+
+/// Recognises a non-archive file that begins with `head`.
+pub(crate) fn recognise(file: &FileSlice, head: &[u8]) -> Result<DetectedImage, ImageReadError> {
+    if decompressor(head).is_some() {
+        return Ok(DetectedImage::Compressed);
+    }
+    if vmdk_descriptor::is_descriptor(head) || other_format(file, head)?.is_some() {
+        return Ok(DetectedImage::Other);
+    }
+    let (format, image) = disk_format(file.clone(), head)?;
+    Ok(DetectedImage::Parsed(format, image))
+}
+
+/// The format and image range of a raw, qcow2 or VMDK file that begins with `head`.
 pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageFormat, FileSlice), ImageReadError> {
     if head.starts_with(b"QFI\xfb") {
         return Ok((DiskImageFormat::Qcow2, file));
     }
     if head.starts_with(b"KDMV") {
         return Ok((DiskImageFormat::Vmdk, file));
-    }
-    if head.starts_with(b"# Disk DescriptorFile") {
-        return Err(ImageRefusal::ExternalFiles.into());
     }
     if let Some((_, what, advice)) = UNSUPPORTED.iter().find(|(magic, _, _)| head.starts_with(magic)) {
         return Err(unsupported(what, advice));
@@ -124,7 +165,7 @@ pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageForm
 }
 
 /// Checks that a file is a complete ISO image.
-pub(crate) fn check_iso(file: FileSlice) -> Result<DetectedImage, ImageReadError> {
+pub(crate) fn check_iso(file: &FileSlice) -> Result<(), ImageReadError> {
     /// Offsets of the first volume descriptor and, for ISO 9660, of its block count and block size (ECMA-119, 8.4).
     const DESCRIPTOR: usize = 32_768;
     const BLOCKS: usize = DESCRIPTOR + 84;
@@ -141,18 +182,27 @@ pub(crate) fn check_iso(file: FileSlice) -> Result<DetectedImage, ImageReadError
         }
         // Another kind of ISO 9660 descriptor, or UDF: the length is not checked.
         Some([_, b'C', b'D', b'0', b'0', b'1'] | b"\0BEA01") => {}
-        // It is refused in any case. Recognising it only improves the advice.
-        Some(_) | None => {
-            return Err(match recognise(file) {
-                Ok(_) => unsupported("a disk image, not an ISO image", "boot a VM from it with `--image FILE`"),
-                Err(ImageReadError::Refused(ImageRefusal::NoSignature)) => {
-                    unsupported("not an ISO image", "use a CD or DVD image")
-                }
-                Err(other) => other,
-            });
-        }
+        Some(_) | None => return Err(not_an_iso(file, &head)),
     }
-    Ok(DetectedImage { format: DiskImageFormat::Raw, image: file, checksums: Vec::new() })
+    Ok(())
+}
+
+/// The refusal of a file that should be an ISO image. Recognising it only improves the advice.
+fn not_an_iso(file: &FileSlice, head: &[u8]) -> ImageReadError {
+    const BOOT_FROM_IT: &str = "boot a VM from it with `--image FILE`";
+    if is_tar(head) {
+        return unsupported("an archive, not an ISO image", BOOT_FROM_IT);
+    }
+    match recognise(file, head) {
+        Ok(DetectedImage::Compressed) => unsupported("compressed", "unpack the ISO image first"),
+        Ok(DetectedImage::Parsed(..) | DetectedImage::Other) => {
+            unsupported("a disk image, not an ISO image", BOOT_FROM_IT)
+        }
+        Err(ImageReadError::Refused(ImageRefusal::NoSignature)) => {
+            unsupported("not an ISO image", "use a CD or DVD image")
+        }
+        Err(other) => other,
+    }
 }
 
 /// Bytes of a VHD's footer.
@@ -193,7 +243,10 @@ fn unrecognised(head: &[u8]) -> ImageReadError {
     let text = String::from_utf8_lossy(&head[..head.len().min(1024)]);
     let text = text.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
     if text.contains("schemas.dmtf.org/ovf") {
-        return unsupported("an OVF descriptor", "use the disk file next to it (`.vmdk`)");
+        return unsupported("an OVF descriptor", "use the disk file next to it (`.vmdk`), or `pollux vm import`");
+    }
+    if text.contains("<domain type=") || text.contains("virtualhw.version") {
+        return unsupported("the description of a VM", "use the file of its disk, or `pollux vm import`");
     }
     if text.starts_with("<!doctype html") || text.starts_with("<html") {
         return unsupported("a web page", DOWNLOAD_AGAIN);

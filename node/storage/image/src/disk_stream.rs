@@ -110,7 +110,9 @@ impl DiskStreamSender {
         let sender = PollSender::new(self.frames.clone());
         let waiting = VecDeque::new();
         let mut sink = StreamSink { size: image.size(), sender, waiting, digest: DiskDigest::default() };
-        let mut copying = Box::pin(image.copy_to(&mut sink));
+        // The receiver reports the progress.
+        let unreported = watch::Sender::default();
+        let mut copying = Box::pin(image.copy_to(&mut sink, &unreported));
         loop {
             if let Ok(copied) = tokio::time::timeout(KEEPALIVE_INTERVAL, &mut copying).await {
                 copied?;

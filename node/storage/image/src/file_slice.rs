@@ -66,6 +66,13 @@ impl FileSlice {
         Self { file: Arc::new(file), start: 0, bytes }
     }
 
+    /// The file that is split into these chunks.
+    #[must_use]
+    pub fn joined(chunks: Vec<Self>) -> Self {
+        let bytes = chunks.iter().map(Self::bytes).sum();
+        Self::new(chunks, bytes)
+    }
+
     /// Its length, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {

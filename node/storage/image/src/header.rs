@@ -6,8 +6,11 @@ use std::fmt;
 
 /// Number of leading bytes examined: enough for a VMDK's descriptor and all file system signatures.
 pub(crate) const HEAD_BYTES: usize = 128 * 1024;
+/// The advice for a disk of several files, of which a node reads only the one that it is given.
+const ALL_FILES_ADVICE: &str = "pack all files of the disk into one archive (`tar -cf DISK.tar FILE...`), or import it \
+                                with `pollux volume import` or `pollux vm create --image`, which read them all";
 
-/// The formats that can be imported.
+/// The formats whose headers we parse ourselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskImageFormat {
     /// The disk's bytes, and nothing else.
@@ -18,7 +21,7 @@ pub enum DiskImageFormat {
     Vmdk,
 }
 
-/// The header of an image that needs no other file.
+/// The header of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageHeader {
     /// The format.
@@ -104,14 +107,17 @@ pub enum ImageRefusal {
         /// The disk's file.
         name: String,
     },
-    /// The disk of an OVA is stored in chunks.
-    #[error(
-        "its disk {name} is split into chunks; unpack the archive (`tar -xf FILE`), join them (`cat DISK.0* > DISK`), \
-         and import the result"
-    )]
-    Chunked {
-        /// The disk's file, without the number of a chunk.
+    /// An archive lacks a file that its disk refers to.
+    #[error("it needs the file {name}, which is not in the archive; pack all files of the disk")]
+    NotInArchive {
+        /// The file.
         name: String,
+    },
+    /// The content of a compressed file is refused.
+    #[error("it is compressed, and has to be unpacked first; as for its content, {reason}")]
+    Unpacked {
+        /// The refusal of the content.
+        reason: Box<ImageRefusal>,
     },
     /// A line of an OVA's manifest cannot be parsed.
     #[error(
@@ -144,10 +150,7 @@ pub enum ImageRefusal {
         name: String,
     },
     /// It is an extent of a split VMDK.
-    #[error(
-        "it is one part of a split VMDK; convert the whole disk first, using its small descriptor file (`qemu-img \
-         convert -O qcow2 DISK.vmdk DISK.qcow2`)"
-    )]
+    #[error("it is one part of a split VMDK; import the whole disk by its small descriptor file")]
     SplitVmdk,
     /// Its bytes are not what the format says.
     #[error("it is not a valid {format} image: {reason}")]
@@ -173,8 +176,11 @@ pub enum ImageRefusal {
         message: String,
     },
     /// Part of its content is another image.
-    #[error("it depends on a backing file; flatten it into one image on the source system (`qemu-img convert`)")]
+    #[error("it depends on a backing file; {ALL_FILES_ADVICE}")]
     BackingFile,
+    /// It is a VMDK whose extents are other files.
+    #[error("it is a VMDK whose data is in other files; {ALL_FILES_ADVICE}")]
+    SeparateExtents,
     /// It holds only what changed since another image.
     #[error(
         "it holds only what changed since {since}; pass the image of {since} with --from, and this file with --changes"
@@ -292,8 +298,8 @@ pub(crate) fn read(format: DiskImageFormat, head: &[u8], bytes: u64) -> Result<I
             return Err(ImageRefusal::Malformed { format, reason: "it is shorter than a sector" });
         }
         DiskImageFormat::Raw => bytes,
-        DiskImageFormat::Qcow2 => qcow2(head)?,
-        DiskImageFormat::Vmdk => vmdk(head)?,
+        DiskImageFormat::Qcow2 => qcow2_layer(head)?,
+        DiskImageFormat::Vmdk => vmdk_layer(head).map(|(size, _)| size)?,
     };
     if size == 0 { Err(ImageRefusal::Empty) } else { Ok(ImageHeader { format, size }) }
 }
@@ -321,16 +327,6 @@ const CORRUPT: u64 = 1 << 1;
 const DATA_FILE: u64 = 1 << 2;
 const COMPRESSION: u64 = 1 << 3;
 pub(crate) const SUBCLUSTERS: u64 = 1 << 4;
-
-fn qcow2(head: &[u8]) -> Result<u64, ImageRefusal> {
-    let size = qcow2_layer(head)?;
-    let backing_name_offset = be64(head, 8);
-    let backing_name_length = be32(head, 16);
-    if backing_name_offset != Some(0) || backing_name_length != Some(0) {
-        return Err(ImageRefusal::BackingFile);
-    }
-    Ok(size)
-}
 
 /// The size of a qcow2 that needs no other file, except perhaps a backing file.
 pub(crate) fn qcow2_layer(head: &[u8]) -> Result<u64, ImageRefusal> {
@@ -381,12 +377,6 @@ pub(crate) fn qcow2_features(head: &[u8]) -> Option<u64> {
 /// Bytes in a sector, the unit in which a VMDK counts.
 pub(crate) const SECTOR: u64 = 512;
 
-fn vmdk(head: &[u8]) -> Result<u64, ImageRefusal> {
-    let (size, text) = vmdk_layer(head)?;
-    check_descriptor(text)?;
-    Ok(size)
-}
-
 /// The size of a VMDK in one file, and its embedded descriptor.
 pub(crate) fn vmdk_layer(head: &[u8]) -> Result<(u64, &[u8]), ImageRefusal> {
     let format = DiskImageFormat::Vmdk;
@@ -423,49 +413,21 @@ pub(crate) fn vmdk_layer(head: &[u8]) -> Result<(u64, &[u8]), ImageRefusal> {
     if end > HEAD_BYTES {
         return Err(malformed("its descriptor is too long"));
     }
+    // `qemu-img` leaves room for a descriptor in each part, and fills it with zeros.
+    if text.first() == Some(&0) {
+        return Err(ImageRefusal::SplitVmdk);
+    }
 
     let size = capacity.checked_mul(SECTOR).ok_or_else(|| malformed("its size is invalid"))?;
     Ok((size, text))
 }
 
-/// Checks a VMDK descriptor: it must list one extent, the file itself, and no parent.
-fn check_descriptor(text: &[u8]) -> Result<(), ImageRefusal> {
-    let malformed = |reason| ImageRefusal::Malformed { format: DiskImageFormat::Vmdk, reason };
-    let text: Vec<u8> = text.iter().copied().take_while(|byte| *byte != 0).collect();
-    let text = String::from_utf8_lossy(&text);
-    let mut kind = None;
-    let mut extents = 0;
-    for line in text.lines().map(str::trim) {
-        let (key, value) = line.split_once('=').map_or((line, ""), |(key, value)| (key.trim(), value.trim()));
-        let value = value.trim_matches('"');
-        match key.to_ascii_lowercase().as_str() {
-            "parentcid" if !value.eq_ignore_ascii_case("ffffffff") => return Err(ImageRefusal::BackingFile),
-            "parentfilenamehint" => return Err(ImageRefusal::BackingFile),
-            "createtype" => kind = Some(value.to_ascii_lowercase()),
-            _ => {
-                let first = line.split_ascii_whitespace().next().unwrap_or_default();
-                // The line of an extent begins with its access mode.
-                if matches!(first, "RW" | "RDONLY" | "NOACCESS") {
-                    extents += 1;
-                }
-            }
-        }
-    }
-
-    match kind.as_deref() {
-        Some("monolithicsparse" | "streamoptimized") if extents == 1 => Ok(()),
-        Some(_) => Err(ImageRefusal::ExternalFiles),
-        None if text.is_empty() => Err(ImageRefusal::SplitVmdk),
-        None => Err(malformed("its descriptor has no createType")),
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// A plain qcow2 of 10 MiB, as far as its header goes.
-    fn plain() -> Vec<u8> {
+    pub(crate) fn plain() -> Vec<u8> {
         let mut head = vec![0; 104];
         head[..4].copy_from_slice(b"QFI\xfb");
         head[7] = 3;
@@ -474,7 +436,7 @@ mod tests {
         head
     }
 
-    fn with(at: usize, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn with(at: usize, bytes: &[u8]) -> Vec<u8> {
         let mut head = plain();
         head[at..at + bytes.len()].copy_from_slice(bytes);
         head
@@ -487,9 +449,6 @@ mod tests {
     #[test]
     fn unsafe_qcow2_headers_get_specific_refusals() {
         assert_eq!(qcow2(&plain()), Ok(10 << 20));
-        assert_eq!(qcow2(&with(8, &1u64.to_be_bytes())), Err(ImageRefusal::BackingFile));
-        let name_length_without_offset = with(16, &9u32.to_be_bytes());
-        assert_eq!(qcow2(&name_length_without_offset), Err(ImageRefusal::BackingFile));
         assert_eq!(qcow2(&with(32, &2u32.to_be_bytes())), Err(ImageRefusal::Encrypted));
         assert_eq!(qcow2(&with(72, &DATA_FILE.to_be_bytes())), Err(ImageRefusal::ExternalFiles));
         assert_eq!(qcow2(&with(72, &CORRUPT.to_be_bytes())), Err(ImageRefusal::Corrupt));
@@ -505,7 +464,8 @@ mod tests {
         }
     }
 
-    fn vmdk(text: &str, capacity: u64) -> Result<u64, ImageRefusal> {
+    /// The head of a VMDK with this embedded descriptor, and a disk of `capacity` sectors.
+    pub(crate) fn vmdk_head(text: &str, capacity: u64) -> Vec<u8> {
         let mut head = vec![0; 512 * 21];
         head[..4].copy_from_slice(b"KDMV");
         head[4] = 1;
@@ -513,22 +473,19 @@ mod tests {
         head[28..36].copy_from_slice(&1u64.to_le_bytes());
         head[36..44].copy_from_slice(&20u64.to_le_bytes());
         head[512..512 + text.len()].copy_from_slice(text.as_bytes());
-        read(DiskImageFormat::Vmdk, &head, head.len() as u64).map(|header| header.size)
+        head
     }
 
     #[test]
-    fn vmdk_must_be_self_contained() {
-        let text = |more: &str| {
-            format!("# Disk DescriptorFile\ncreateType=\"monolithicSparse\"\nRW 20480 SPARSE \"a.vmdk\"\n{more}")
+    fn vmdk_must_have_data_and_a_descriptor() {
+        let vmdk = |text: &str, capacity: u64| {
+            let head = vmdk_head(text, capacity);
+            read(DiskImageFormat::Vmdk, &head, head.len() as u64).map(|header| header.size)
         };
-        assert_eq!(vmdk(&text("parentCID=ffffffff\n"), 20_480), Ok(10 << 20));
-        assert_eq!(vmdk(&text("parentCID = d0ec9565\n"), 20_480), Err(ImageRefusal::BackingFile));
-        assert_eq!(vmdk(&text("parentFileNameHint=\"/etc/shadow\"\n"), 20_480), Err(ImageRefusal::BackingFile));
-        let second_extent = text("RW 1 FLAT \"/etc/shadow\" 0\n");
-        assert_eq!(vmdk(&second_extent, 20_480), Err(ImageRefusal::ExternalFiles));
-        assert_eq!(vmdk(&text(""), 0), Err(ImageRefusal::ExternalFiles), "nothing in it but the descriptor");
-        assert_eq!(vmdk("createType=\"monolithicFlat\"\nRW 1 FLAT \"x\" 0", 1), Err(ImageRefusal::ExternalFiles));
-        assert!(matches!(vmdk("RW 1 SPARSE \"x\"", 1), Err(ImageRefusal::Malformed { .. })));
-        assert!(matches!(vmdk(&text(""), u64::MAX), Err(ImageRefusal::Malformed { .. })), "an impossible size");
+        let text = "# Disk DescriptorFile\ncreateType=\"monolithicSparse\"\nRW 20480 SPARSE \"a.vmdk\"\n";
+        assert_eq!(vmdk(text, 20_480), Ok(10 << 20));
+        assert_eq!(vmdk(text, 0), Err(ImageRefusal::ExternalFiles), "nothing in it but the descriptor");
+        assert_eq!(vmdk("", 20_480), Err(ImageRefusal::SplitVmdk));
+        assert!(matches!(vmdk(text, u64::MAX), Err(ImageRefusal::Malformed { .. })), "an impossible size");
     }
 }

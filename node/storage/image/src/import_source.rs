@@ -13,14 +13,9 @@ use rustix::{
     io::Errno,
 };
 
-use tokio_util::sync::CancellationToken;
-
 use crate::{
-    archive::ova_manifest::OvaFileChecksum,
-    detect::{self, DetectedImage},
     file_slice::{FileSlice, ImageReadError},
-    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal},
-    truncation,
+    header::ImageRefusal,
 };
 
 /// A regular file that a user named.
@@ -30,16 +25,6 @@ pub(crate) struct ImportSourceFile {
     path: PathBuf,
     /// Taken when the file was opened.
     stamp: FileStamp,
-}
-
-/// An open image file with a validated header.
-#[derive(Debug, Clone)]
-pub struct SourceImage {
-    /// The file, or the part of it that is the image.
-    pub(crate) image: FileSlice,
-    opened: ImportSourceFile,
-    header: ImageHeader,
-    checksums: Vec<OvaFileChecksum>,
 }
 
 /// The length and the modification time of a file, which show whether it was written.
@@ -122,6 +107,10 @@ impl ImportSourceFile {
         Ok(Self { file: Arc::new(file), path: path.to_owned(), stamp: file_stamp(&meta) })
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(crate) fn full_slice(&self) -> FileSlice {
         FileSlice { file: self.file.clone(), start: 0, bytes: self.stamp.bytes }
     }
@@ -148,73 +137,6 @@ impl ImportSourceError {
             ImageReadError::Read(source) => Self::Read { path, source },
             ImageReadError::Refused(refused) => Self::Refused { path, refused },
         }
-    }
-}
-
-impl SourceImage {
-    /// Opens a file and reads its header. Without a `format` the content decides. Blocks.
-    ///
-    /// # Errors
-    /// See [`ImportSourceError`].
-    pub fn open(path: &Path, format: Option<DiskImageFormat>) -> Result<Self, ImportSourceError> {
-        Self::open_as(path, |file| match format {
-            Some(format) => Ok(DetectedImage { format, image: file, checksums: Vec::new() }),
-            None => detect::recognise(file),
-        })
-    }
-
-    /// The same for an ISO image. It may be behind a symbolic link, like `virtio-win.iso`: its content is always
-    /// checked, so a link cannot expose other kinds of files.
-    ///
-    /// # Errors
-    /// See [`ImportSourceError`].
-    pub fn open_iso(path: &Path) -> Result<Self, ImportSourceError> {
-        let target = path.canonicalize().map_err(|source| ImportSourceError::Open { path: path.to_owned(), source })?;
-        Self::open_as(&target, detect::check_iso)
-    }
-
-    fn open_as(
-        path: &Path,
-        recognise: impl FnOnce(FileSlice) -> Result<DetectedImage, ImageReadError>,
-    ) -> Result<Self, ImportSourceError> {
-        let opened = ImportSourceFile::open(path)?;
-        let DetectedImage { format, image, checksums } =
-            recognise(opened.full_slice()).map_err(|error| opened.source_error(error))?;
-        let head = image.head(HEAD_BYTES).map_err(|error| opened.source_error(error.into()))?;
-        let header = header::read(format, &head, image.bytes).map_err(|refused| opened.source_error(refused.into()))?;
-        Ok(Self { image, opened, header, checksums })
-    }
-
-    /// The format and size according to its header.
-    #[must_use]
-    pub fn header(&self) -> ImageHeader {
-        self.header
-    }
-
-    /// The image's length, in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.image.bytes
-    }
-
-    /// Checks that nobody has written to it since it was opened, according to the kernel.
-    pub(crate) fn check_unchanged(&self) -> Result<(), ImportSourceError> {
-        self.opened.check_unchanged()
-    }
-
-    /// Checks that the image is not truncated. Reads its tables until `stop`, and the whole image if it came with a
-    /// checksum. Blocks on storage.
-    pub(crate) fn check_complete(&self, stop: &CancellationToken) -> Result<(), ImportSourceError> {
-        let unusable = |error| self.opened.source_error(error);
-        truncation::check(&self.image, self.header, stop).map_err(unusable)?;
-        for checksum in &self.checksums {
-            checksum.verify(stop).map_err(unusable)?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn refuse(&self, refused: ImageRefusal) -> ImportSourceError {
-        self.opened.source_error(refused.into())
     }
 }
 

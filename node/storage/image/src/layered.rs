@@ -1,17 +1,13 @@
-//! Reads a disk that consists of several files: a chain of snapshots or backing files, each of which may be a VMDK with
+//! Reads a disk in any format: one file, or a chain of snapshots or backing files, each of which may be a VMDK with
 //! several extents (ADR 0058).
 //!
 //! We find the files, and the caller decides which of them may be opened. `qemu-img` gets each as an NBD connection,
 //! and a tree of block nodes that joins them, so it follows no name in an image.
-//!
-//! It inherits these connections by number, like any child that the process starts at that moment. So the daemon must
-//! not use this module.
 
 mod block_nodes;
 mod first_sectors;
 mod probe;
 mod vhdx;
-pub(crate) mod vmdk_descriptor;
 mod watched_file;
 
 use std::{
@@ -20,20 +16,21 @@ use std::{
 };
 
 use pollux_disk::BlockBackend;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::first_sectors::FirstSectors;
 use self::{
     block_nodes::BlockNodes,
     probe::{Layer, Parent},
-    watched_file::ReadFailure,
+    watched_file::{GUARDED_BYTES, ReadFailure},
 };
 use crate::{
-    convert::ImageConvertError,
+    convert::{ImageConvertError, ImageConvertProgress, QemuImgPass, comparison_result},
     file_slice::FileSlice,
-    header::{ImageRefusal, SECTOR},
+    header::{ImageHeader, ImageRefusal, SECTOR},
     import_source::ImportSourceError,
-    info_crosscheck::QemuImgInfo,
+    info_crosscheck::{self, QemuImgInfo},
     qemu_img::{QemuImg, QemuImgError},
     truncation,
 };
@@ -103,6 +100,15 @@ impl LayeredImage {
                 image.inspect(&mut layer).await?;
             }
 
+            // The stand-in that we build for a parent grows with its size, and callers limit only that of the disk.
+            if let Some(size) = layer.size
+                && size > GUARDED_BYTES
+                && !image.layers.is_empty()
+            {
+                let refusal = ImageRefusal::TooLarge { size, max: GUARDED_BYTES };
+                return Err(ImportSourceError::at(&layer.file.path, refusal).into());
+            }
+
             // A VMDK snapshot records the content ID of its parent, which changes whenever that is written.
             let is_modified = parent_id.is_some() && parent_id != layer.content_id;
             if is_modified && let Some(child) = image.layers.last() {
@@ -134,6 +140,12 @@ impl LayeredImage {
         self.size
     }
 
+    /// QEMU's name for the format of its newest file.
+    #[must_use]
+    pub fn format(&self) -> &'static str {
+        self.layers[0].driver
+    }
+
     /// The path of each layer, the newest first.
     pub fn layer_paths(&self) -> impl Iterator<Item = &Path> {
         self.layers.iter().map(|layer| layer.file.path.as_path())
@@ -158,7 +170,7 @@ impl LayeredImage {
     pub async fn first_sectors(&self) -> Result<FirstSectors, ImageConvertError> {
         let mut sectors = FirstSectors::blank(self.size);
         let nodes = BlockNodes::new(&self.layers)?.limited_to(sectors.size());
-        self.copy(nodes, &mut sectors).await?;
+        self.copy(nodes, &mut sectors, &watch::Sender::default()).await?;
         Ok(sectors)
     }
 
@@ -178,6 +190,13 @@ impl LayeredImage {
         Ok(())
     }
 
+    /// Refuses a disk in one file unless `qemu-img` finds the format and the size of its `header`, and no other file.
+    pub(crate) async fn crosscheck(&self, header: ImageHeader) -> Result<(), ImageConvertError> {
+        let output = BlockNodes::new(&self.layers)?.inspect(&self.tool).await;
+        let output = output.map_err(|error| self.classify(&self.layers[0].file.path, error))?;
+        info_crosscheck::check(&output, &header).map_err(|refusal| self.refuse(refusal))
+    }
+
     /// Checks that no qcow2 or VMDK file is truncated. The other formats fail while they are copied.
     ///
     /// # Errors
@@ -186,7 +205,8 @@ impl LayeredImage {
         let stop = CancellationToken::new();
         // Dropping this future does not end a blocking task, but the token does.
         let _guard = stop.clone().drop_guard();
-        for (file, header) in self.layers.iter().flat_map(|layer| layer.tables.clone()) {
+        let tables: Vec<_> = self.layers.iter().flat_map(|layer| layer.tables.clone()).collect();
+        for (file, header) in tables {
             let stop = stop.clone();
             let check = move || {
                 truncation::check(&file.data, header, &stop).map_err(|error| ImportSourceError::at(&file.path, error))
@@ -196,13 +216,35 @@ impl LayeredImage {
         Ok(())
     }
 
-    /// Writes the data of the disk to `target`, which must be all zeros.
-    pub(crate) async fn copy_to(&self, target: &mut impl BlockBackend) -> Result<(), ImageConvertError> {
-        self.copy(BlockNodes::new(&self.layers)?, target).await
+    /// Writes the data of the disk to `target`, which must be all zeros. `progress` counts the bytes that are read.
+    pub(crate) async fn copy_to(
+        &self,
+        target: &mut impl BlockBackend,
+        progress: &watch::Sender<ImageConvertProgress>,
+    ) -> Result<(), ImageConvertError> {
+        self.copy(BlockNodes::new(&self.layers)?, target, progress).await
     }
 
-    async fn copy(&self, nodes: BlockNodes, target: &mut impl BlockBackend) -> Result<(), ImageConvertError> {
-        let copied = nodes.convert(&self.tool, target).await?;
+    /// Reads the disk again, and compares it with `copy`, whose rest must be zeros if it is larger.
+    pub(crate) async fn compare_with(
+        &self,
+        copy: &mut impl BlockBackend,
+        progress: &watch::Sender<ImageConvertProgress>,
+    ) -> Result<(), ImageConvertError> {
+        let exit = BlockNodes::new(&self.layers)?.run(&self.tool, QemuImgPass::Compare, copy, progress).await?;
+        match self.failure.take() {
+            Some(failure) => Err(failure.into()),
+            None => comparison_result(exit),
+        }
+    }
+
+    async fn copy(
+        &self,
+        nodes: BlockNodes,
+        target: &mut impl BlockBackend,
+        progress: &watch::Sender<ImageConvertProgress>,
+    ) -> Result<(), ImageConvertError> {
+        let copied = nodes.run(&self.tool, QemuImgPass::Convert, target, progress).await?;
         copied.into_output().map_err(|error| self.classify(&self.layers[0].file.path, error))?;
         match self.failure.take() {
             Some(failure) => Err(failure.into()),
@@ -228,7 +270,7 @@ impl LayeredImage {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImportSourceError> + Send + 'static,
 ) -> Result<T, ImageConvertError> {
     Ok(tokio::task::spawn_blocking(work).await.map_err(ImageConvertError::io("reading the image"))??)

@@ -8,7 +8,7 @@
 //!   choom     the first victim of the OOM killer
 //!   unshare   no network, no shared memory of others
 //!   setpriv   a user that owns nothing, no groups, no capabilities, no new privileges
-//!   qemu-img  reads descriptor 0 and writes descriptor 1, both NBD connections
+//!   qemu-img  reads and writes NBD connections, which it gets as descriptors
 //! ```
 //!
 //! A daemon that is not root cannot change the user or the network: then only the limits apply.
@@ -16,6 +16,7 @@
 //! It is killed when it takes too long, or when its caller is gone.
 
 use std::{
+    os::fd::OwnedFd,
     path::PathBuf,
     process::{ExitStatus, Stdio},
     time::Duration,
@@ -25,6 +26,8 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
     process::Command,
 };
+
+use crate::sys;
 
 /// Length of its error output that is kept, in bytes; the rest is read and dropped.
 const STDERR_MAX: usize = 4 * 1024;
@@ -140,25 +143,38 @@ impl QemuImgExit {
     }
 }
 
+/// The descriptors through which it reads an image.
+pub(crate) struct QemuImgInput {
+    /// Becomes descriptor 0.
+    pub(crate) first: Stdio,
+    /// These keep their numbers.
+    pub(crate) others: Vec<OwnedFd>,
+}
+
 impl QemuImg {
     /// Runs it for its output.
-    pub(crate) async fn inspect(&self, args: &[&str], input: Stdio) -> Result<Vec<u8>, QemuImgError> {
-        self.run(QemuImgLimits::INSPECT, args, (input, Stdio::piped())).await?.into_output()
+    pub(crate) async fn inspect(&self, args: &[&str], input: QemuImgInput) -> Result<Vec<u8>, QemuImgError> {
+        self.run(QemuImgLimits::INSPECT, args, input, Stdio::piped()).await?.into_output()
     }
 
     pub(crate) async fn run(
         &self,
         limits: QemuImgLimits,
         args: &[&str],
-        (input, output): (Stdio, Stdio),
+        input: QemuImgInput,
+        output: Stdio,
     ) -> Result<QemuImgExit, QemuImgError> {
         let mut command = self.command(limits);
-        command.args(args).stdin(input).stdout(output).stderr(Stdio::piped());
+        command.args(args).stdin(input.first).stdout(output).stderr(Stdio::piped());
         // Inherit no environment: no search path, locale or preloaded library.
         command.env_clear().env("LC_ALL", "C").current_dir("/").process_group(0).kill_on_drop(true);
-        let started = command.spawn();
-        // It holds our ends of the connections for as long as it lives.
-        drop(command);
+        // A hook makes the start a real fork, which copies the page tables of this process. Most images need none.
+        if !input.others.is_empty() {
+            sys::inherit(&mut command, input.others);
+        }
+        // The closure drops the command, which holds our copies of the child's descriptors.
+        let starting = tokio::task::spawn_blocking(move || command.spawn());
+        let started = starting.await.unwrap_or_else(|error| Err(error.into()));
         let mut child = started.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
 
         // One byte more than the limit shows that the output exceeds it.

@@ -33,7 +33,7 @@ fn raw_disk_is_detected_by_signature() {
         let name = format!("{at}.img");
         File::create(fixture.path(&name)).unwrap().set_len(512 << 20).unwrap();
         fixture.run(&format!("{make} {name}"));
-        assert_eq!(fixture.open(&name).unwrap().header(), ImageHeader { size: 512 << 20, ..RAW }, "{make}");
+        assert_eq!(fixture.open(&name).unwrap().header().unwrap(), ImageHeader { size: 512 << 20, ..RAW }, "{make}");
     }
     for table in ["gpt", "dos"] {
         let disk = File::create(fixture.path(table)).unwrap();
@@ -43,13 +43,16 @@ fn raw_disk_is_detected_by_signature() {
             child.args(["-q", table]).current_dir(fixture.dir.path()).stdin(Stdio::piped()).spawn().unwrap();
         write!(child.stdin.take().unwrap(), "label: {table}\n2048 2048\n").unwrap();
         assert!(child.wait().unwrap().success());
-        assert_eq!(fixture.open(table).unwrap().header().size, SIZE + 512, "{table}");
+        assert_eq!(fixture.open(table).unwrap().header().unwrap().size, SIZE + 512, "{table}");
     }
 
     // An aborted download: the partition table records the original size.
     File::options().write(true).open(fixture.path("gpt")).unwrap().set_len(4 << 20).unwrap();
     assert_eq!(fixture.refused("gpt"), ImageRefusal::TruncatedDisk { bytes: 4 << 20, disk: SIZE + 512 });
-    assert_eq!(SourceImage::open(&fixture.path("gpt"), Some(DiskImageFormat::Raw)).unwrap().header().size, 4 << 20);
+    assert_eq!(
+        SourceImage::open(&fixture.path("gpt"), Some(DiskImageFormat::Raw)).unwrap().header().unwrap().size,
+        4 << 20
+    );
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn file_without_signature_needs_explicit_raw_format() {
         let error = fixture.refused(name).to_string();
         assert!(error.contains("no partition table") && error.contains("--format raw"), "{error}");
         let declared = SourceImage::open(&fixture.path(name), Some(DiskImageFormat::Raw)).unwrap();
-        assert_eq!(declared.header().format, DiskImageFormat::Raw);
+        assert_eq!(declared.header().unwrap().format, DiskImageFormat::Raw);
     }
 }
 
@@ -82,19 +85,18 @@ fn server_error_pages_are_rejected() {
 }
 
 #[test]
-fn unsupported_formats_get_conversion_advice() {
+fn unsupported_formats_get_advice() {
     let fixture = with_raw_disk();
-    for (format, what) in [("vhdx", "VHDX"), ("vpc", "VHD"), ("vdi", "VDI"), ("qed", "QED")] {
-        fixture.run(&format!("qemu-img convert -O {format} disk.raw {format}"));
-        let error = fixture.refused(format).to_string();
-        assert!(error.contains(what) && error.contains("qemu-img convert -O qcow2"), "{error}");
-    }
     let mut kernel = fs::read(fixture.path("disk.raw")).unwrap();
     kernel[514..518].copy_from_slice(b"HdrS");
     fixture.write("vmlinuz", &kernel);
     assert!(fixture.refused("vmlinuz").to_string().contains("--kernel"));
-    fixture.run("gzip -k disk.raw");
-    assert!(fixture.refused("disk.raw.gz").to_string().contains("gunzip"));
+    fixture.write("a.zip", b"PK\x03\x04");
+    assert!(fixture.refused("a.zip").to_string().contains("unzip"));
+    for description in ["<domain type='kvm'/>", "virtualHW.version = \"19\""] {
+        fixture.write("description", description.as_bytes());
+        assert!(fixture.refused("description").to_string().contains("pollux vm import"), "{description}");
+    }
 }
 
 #[test]
@@ -102,7 +104,7 @@ fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
     let fixture = with_raw_disk();
     fixture.run("qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw fixed.vhd");
     assert_eq!(fs::metadata(fixture.path("fixed.vhd")).unwrap().len(), SIZE + 512);
-    assert_eq!(fixture.open("fixed.vhd").unwrap().header(), RAW);
+    assert_eq!(fixture.open("fixed.vhd").unwrap().header().unwrap(), RAW);
 
     // Its end is there, and a part of its middle is not.
     let vhd = fs::read(fixture.path("fixed.vhd")).unwrap();
@@ -127,7 +129,7 @@ async fn ova_disk_is_read_in_place() {
 
     let image = fixture.open("a.ova").unwrap();
 
-    assert_eq!(image.header(), VMDK);
+    assert_eq!(image.header(), Some(VMDK));
     assert_eq!(image.bytes(), fs::metadata(fixture.path("disk-1.vmdk")).unwrap().len());
     check_complete(&fixture.path("a.ova")).await.unwrap();
 
@@ -150,7 +152,7 @@ fn archive_must_hold_exactly_one_disk() {
     let fixture = with_raw_disk();
     appliance(&fixture);
     fixture.run("tar -cf one.tar disk.raw");
-    assert_eq!(fixture.open("one.tar").unwrap().header(), RAW);
+    assert_eq!(fixture.open("one.tar").unwrap().header().unwrap(), RAW);
 
     // A sparse archive member cannot be read in place.
     fixture.run("fallocate --dig-holes disk.raw");
@@ -163,7 +165,7 @@ fn archive_must_hold_exactly_one_disk() {
     // An appliance's installation ISO is not one of its disks.
     fixture.run("cp disk.raw tools.iso");
     fixture.run("tar -cf both.ova a.ovf disk-1.vmdk tools.iso");
-    assert_eq!(fixture.open("both.ova").unwrap().header(), VMDK);
+    assert_eq!(fixture.open("both.ova").unwrap().header().unwrap(), VMDK);
 
     fixture.run("cp disk-1.vmdk disk-2.vmdk");
     fixture.run("tar -cf two.ova a.ovf disk-1.vmdk disk-2.vmdk");
@@ -171,18 +173,18 @@ fn archive_must_hold_exactly_one_disk() {
 
     fixture.run("gzip -k disk-1.vmdk");
     fixture.run("tar -cf packed.ova a.ovf disk-1.vmdk.gz");
-    assert!(fixture.refused("packed.ova").to_string().contains("gzip"));
+    assert!(fixture.open("packed.ova").unwrap().is_compressed());
 
     fixture.run("tar -cf none.tar a.ovf");
     assert_eq!(fixture.refused("none.tar"), ImageRefusal::NoDisk);
 }
 
 #[test]
-fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
+fn the_files_of_a_split_vmdk_are_refused_one_by_one() {
     let fixture = with_raw_disk();
     fixture.run("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw split.vmdk");
     assert_eq!(fixture.refused("split-s001.vmdk"), ImageRefusal::SplitVmdk);
-    assert_eq!(fixture.refused("split.vmdk"), ImageRefusal::ExternalFiles);
+    assert_eq!(fixture.refused("split.vmdk"), ImageRefusal::SeparateExtents);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Shared fixtures: a directory for images with a pool in it, and the sandboxed `qemu-img`.
 
 use std::{
-    fs,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -9,8 +10,9 @@ use std::{
 use pollux_disk::{IoEngineKind, Pool, Replica};
 use pollux_image::{
     DiskImageFormat, ImageConvertError, ImageRefusal, ImportSourceError, InspectedImage, QemuImg, QemuImgLimits,
-    QemuImgSandboxUser, SourceImage, UntruncatedImage,
+    QemuImgSandboxUser, SourceImage, UnpackSpace, UntruncatedImage,
 };
+use tokio_util::sync::CancellationToken;
 
 pub(crate) struct ImageFixture {
     pub(crate) dir: tempfile::TempDir,
@@ -49,9 +51,35 @@ impl ImageFixture {
         refusal(self.open(name).expect_err(name))
     }
 
+    /// Opens a file, and unpacks it if it is compressed.
+    pub(crate) fn unpack(&self, name: &str, free_bytes: u64) -> Result<SourceImage, ImageConvertError> {
+        let mut space = LimitedSpace { dir: self.dir.path().to_owned(), free_bytes };
+        self.open(name)?.unpack(&tool(), &mut space, &CancellationToken::new())
+    }
+
     pub(crate) async fn volume(&self, name: &str, size: u64) -> Replica {
         self.pool.create(name, size).unwrap();
         self.pool.open_replica(name, size, IoEngineKind::default()).await.unwrap()
+    }
+}
+
+struct LimitedSpace {
+    dir: PathBuf,
+    free_bytes: u64,
+}
+
+impl UnpackSpace for LimitedSpace {
+    fn directory(&self) -> PathBuf {
+        self.dir.clone()
+    }
+
+    fn create_file(&mut self) -> io::Result<File> {
+        tempfile::tempfile_in(&self.dir)
+    }
+
+    fn reserve(&mut self, _file: &File, bytes: u64) -> io::Result<()> {
+        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(io::ErrorKind::StorageFull)?;
+        Ok(())
     }
 }
 

@@ -11,14 +11,16 @@ use std::{
 
 use pollux_disk::{ReadSegment, Replica};
 use pollux_image::{
-    DiskImageFormat, ImageConvertError, ImageExportFormat, ImageRefusal, ImportSourceError, QemuImg, QemuImgLimits,
-    SourceImage, UntruncatedImage, export, import,
+    DiskImageFormat, ImageConvertError, ImageExportFormat, ImageRefusal, ImportSourceError, InspectedImage, QemuImg,
+    QemuImgLimits, SourceImage, UntruncatedImage, export, import,
 };
 use tokio::sync::watch;
 
 use crate::fixture::*;
 
 const SIZE: u64 = 16 << 20;
+/// The beginning of a script that replaces `qemu-img` for the conversion only.
+const STAND_IN: &str = "#!/bin/sh\nif [ \"$1\" = info ]; then exec /usr/bin/qemu-img \"$@\"; fi\n";
 
 impl ImageFixture {
     /// A disk of [`SIZE`] bytes with some data in it, raw.
@@ -36,6 +38,12 @@ impl ImageFixture {
     /// The same disk, inspected and checked.
     async fn image(&self) -> UntruncatedImage {
         check_complete(&self.disk()).await.unwrap()
+    }
+
+    /// The same, to be read by `stand_in`, a script that begins with [`STAND_IN`].
+    async fn image_read_by(&self, stand_in: &QemuImg) -> UntruncatedImage {
+        let source = SourceImage::open(&self.disk(), None).unwrap();
+        InspectedImage::inspect(stand_in, source, SIZE).await.unwrap().check_complete().await.unwrap()
     }
 
     /// Runs `qemu-img` with these arguments, and returns the path of its output file `name`.
@@ -65,12 +73,12 @@ async fn each_format_imports_intact_and_sparse() {
     ];
     for (at, (path, format)) in images.iter().enumerate() {
         let image = inspect(path, None).await.unwrap();
-        assert_eq!((image.format(), image.size()), (*format, SIZE), "{}", path.display());
+        assert_eq!((image.format(), image.size()), (format.as_str(), SIZE), "{}", path.display());
         let image = image.check_complete().await.unwrap();
         let mut volume = fixture.volume(&format!("v{at}"), SIZE + (4 << 20)).await;
         let progress = watch::Sender::default();
 
-        let report = import(&tool(), &image, &mut volume, SIZE, &progress).await.unwrap();
+        let report = import(&image, &mut volume, SIZE, &progress).await.unwrap();
 
         assert_eq!(report.size, SIZE);
         assert!((2 << 20..4 << 20).contains(&report.written_bytes), "{report:?} of {}", path.display());
@@ -90,12 +98,18 @@ async fn referenced_files_are_never_opened() {
 
     let backed = fixture.qemu_img("create -f qcow2 -b secret -F raw b.qcow2", "b.qcow2");
     assert_eq!(refused(&backed, None).await, ImageRefusal::BackingFile);
+    assert_eq!(refused(&backed, Some(DiskImageFormat::Qcow2)).await, ImageRefusal::BackingFile);
+    for format in ["qcow", "qed"] {
+        let older =
+            fixture.qemu_img(&format!("create -f {format} -b secret -F raw b.{format}"), &format!("b.{format}"));
+        assert_eq!(refused(&older, None).await, ImageRefusal::BackingFile, "{format}");
+    }
     let args = "create -f qcow2 -o data_file=secret,data_file_raw=on d.qcow2 1M";
     assert_eq!(refused(&fixture.qemu_img(args, "d.qcow2"), None).await, ImageRefusal::ExternalFiles);
     let parts = fixture.qemu_img("create -f vmdk -o subformat=monolithicFlat f.vmdk 1M", "f.vmdk");
-    assert_eq!(refused(&parts, None).await, ImageRefusal::ExternalFiles);
+    assert_eq!(refused(&parts, None).await, ImageRefusal::SeparateExtents);
     let two = fixture.qemu_img("create -f vmdk -o subformat=twoGbMaxExtentSparse t.vmdk 1M", "t.vmdk");
-    assert_eq!(refused(&two, None).await, ImageRefusal::ExternalFiles);
+    assert_eq!(refused(&two, None).await, ImageRefusal::SeparateExtents);
     let parent = fixture.qemu_img("create -f vmdk p.vmdk 1M", "p.vmdk");
     fixture.qemu_img("create -f vmdk -b p.vmdk -F vmdk k.vmdk", "k.vmdk");
     assert_eq!(refused(&fixture.path("k.vmdk"), None).await, ImageRefusal::BackingFile);
@@ -111,7 +125,8 @@ async fn encrypted_oversized_and_unsupported_images_are_rejected() {
     assert!(fs::metadata(&bomb).unwrap().len() < 32 << 20, "small outside");
     assert_eq!(refused(&bomb, None).await, ImageRefusal::TooLarge { size: 100 << 40, max: 1 << 40 });
     let vhdx = fixture.qemu_img("create -f vhdx x.vhdx 8M", "x.vhdx");
-    assert!(matches!(refused(&vhdx, None).await, ImageRefusal::Unsupported { .. }));
+    let inspected = InspectedImage::inspect(&tool(), SourceImage::open(&vhdx, None).unwrap(), 1 << 20).await;
+    assert_eq!(refusal(inspected.unwrap_err()), ImageRefusal::TooLarge { size: 8 << 20, max: 1 << 20 });
     let mislabelled = refused(&fixture.disk(), Some(DiskImageFormat::Qcow2)).await;
     assert!(matches!(mislabelled, ImageRefusal::Malformed { .. }), "it is not in the declared format");
     fs::write(fixture.path("empty"), b"").unwrap();
@@ -158,7 +173,7 @@ async fn read_errors_are_attributed_to_the_image() {
 
     let image = check_complete(&damaged).await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    let imported = import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await;
+    let imported = import(&image, &mut volume, SIZE, &watch::Sender::default()).await;
 
     let refused = refusal(imported.unwrap_err());
     assert!(matches!(refused, ImageRefusal::Unreadable { message } if message.contains("error while reading")));
@@ -182,7 +197,7 @@ async fn image_with_only_bad_refcounts_is_accepted() {
 
     let image = check_complete(&open).await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
+    import(&image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
 
     assert_eq!(first_byte(&mut volume, 2 << 20).await, 0x5a);
     assert_eq!(first_byte(&mut volume, SIZE - 512).await, 7);
@@ -199,7 +214,7 @@ async fn only_a_regular_file_is_opened_and_no_link_is_followed() {
     let pipe = fixture.path("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
 
-    let open = |path: &Path| SourceImage::open(path, None).map(|source| source.header());
+    let open = |path: &Path| SourceImage::open(path, None).map(|source| source.header().unwrap());
     for path in ["link", "linked/disk.raw"] {
         assert!(matches!(open(&fixture.path(path)), Err(ImportSourceError::Link { .. })), "{path}");
     }
@@ -216,26 +231,26 @@ async fn import_stops_at_the_data_limit() {
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
     let progress = watch::Sender::default();
-    let failure = import(&tool(), &image, &mut volume, 1 << 20, &progress).await.unwrap_err();
+    let failure = import(&image, &mut volume, 1 << 20, &progress).await.unwrap_err();
     assert!(matches!(failure, ImageConvertError::TooMuchData { max } if max == 1 << 20), "{failure:?}");
     assert!(progress.borrow().written_bytes <= 1 << 20, "{:?}", progress.borrow());
 
     let mut small = fixture.volume("small", 1 << 20).await;
-    let failure = import(&tool(), &image, &mut small, SIZE, &progress).await.unwrap_err();
+    let failure = import(&image, &mut small, SIZE, &progress).await.unwrap_err();
     assert!(matches!(failure, ImageConvertError::TooSmall { .. }), "{failure:?}");
 }
 
 #[tokio::test]
 async fn hanging_qemu_img_is_killed() {
     let fixture = ImageFixture::new();
-    let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
     let limits = QemuImgLimits { time_ms: 300, ..tool().limits };
     let script = fixture.path("sleeper");
-    fs::write(&script, "#!/bin/sh\nexec sleep 1000\n").unwrap();
+    fs::write(&script, format!("{STAND_IN}exec sleep 1000\n")).unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let sleeper = QemuImg { program: script, identity: None, limits };
-    let failure = import(&sleeper, &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap_err();
+    let image = fixture.image_read_by(&sleeper).await;
+    let failure = import(&image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap_err();
     assert!(failure.to_string().contains("was killed"), "{failure}");
 }
 
@@ -245,19 +260,19 @@ async fn sandboxed_child_has_no_privileges() {
         return;
     }
     let fixture = ImageFixture::new();
-    let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
     // The sandbox user must reach the script, even if the checkout is in a private home directory.
     let open = tempfile::tempdir_in("/var/tmp").unwrap();
     let script = open.path().join("curious");
-    let text = "#!/bin/sh\nexec 1>&2\nid -u; grep -c : /proc/net/dev; grep CapBnd /proc/self/status; ulimit -f\n\
+    let text = "exec 1>&2\nid -u; grep -c : /proc/net/dev; grep CapBnd /proc/self/status; ulimit -f\n\
                 cat /etc/shadow; echo x > /tmp/pollux-image-was-here; exit 9\n";
-    fs::write(&script, text).unwrap();
+    fs::write(&script, [STAND_IN, text].concat()).unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     fs::set_permissions(open.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let curious = QemuImg { program: script, ..tool() };
     let progress = watch::Sender::default();
-    let failure = import(&curious, &image, &mut volume, SIZE, &progress).await.unwrap_err().to_string();
+    let image = fixture.image_read_by(&curious).await;
+    let failure = import(&image, &mut volume, SIZE, &progress).await.unwrap_err().to_string();
     let wanted = ["1879048269; 1; CapBnd:?0000000000000000; 0;", "/etc/shadow: Permission denied"];
     assert!(wanted.iter().all(|wanted| failure.contains(wanted)), "{failure}");
     let wrote = fs::read("/tmp/pollux-image-was-here").unwrap_or_default();
@@ -270,7 +285,7 @@ async fn a_volume_is_exported_with_its_holes() {
     let fixture = ImageFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE + 4096).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
+    import(&image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
 
     for (name, kind) in [("out.raw", ImageExportFormat::Raw), ("out.qcow2", ImageExportFormat::Qcow2)] {
         let out = File::options().read(true).write(true).create_new(true).open(fixture.path(name)).unwrap();

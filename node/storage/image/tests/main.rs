@@ -2,6 +2,7 @@
 
 mod detection;
 mod fixture;
+mod formats;
 mod hostile;
 mod incremental;
 mod ova;

@@ -45,14 +45,18 @@ fn the_descriptor_decides_which_file_is_the_disk() {
     let fixture = ova_fixture();
     for (disk, header) in [("disk.raw", RAW), ("./SYS.vmdk", VMDK)] {
         pack(&fixture, &[disk, "tools.iso"], "tools.iso disk.raw sys.vmdk");
-        assert_eq!(fixture.open("a.ova").unwrap().header(), header);
+        assert_eq!(fixture.open("a.ova").unwrap().header().unwrap(), header);
     }
     pack(&fixture, &["sys.vmdk", "data.vmdk"], "sys.vmdk");
     assert_eq!(fixture.refused("a.ova"), ImageRefusal::MissingDisk { name: "data.vmdk".into() });
 
-    fixture.run("split -d -a 9 -n 2 sys.vmdk sys.vmdk.");
-    pack(&fixture, &["sys.vmdk"], "sys.vmdk.000000000 sys.vmdk.000000001");
-    assert_eq!(fixture.refused("a.ova"), ImageRefusal::Chunked { name: "sys.vmdk".into() });
+    fixture.run("split -d -a 9 -n 3 sys.vmdk sys.vmdk.");
+    pack(&fixture, &["sys.vmdk"], "sys.vmdk.000000002 sys.vmdk.000000000 sys.vmdk.000000001");
+    let joined = fixture.open("a.ova").unwrap();
+    assert_eq!(joined.header(), Some(VMDK));
+    assert_eq!(joined.bytes(), fs::metadata(fixture.path("sys.vmdk")).unwrap().len());
+    pack(&fixture, &["sys.vmdk"], "sys.vmdk.000000000 sys.vmdk.000000002");
+    assert_eq!(fixture.refused("a.ova"), ImageRefusal::MissingDisk { name: "sys.vmdk.000000001".into() });
 }
 
 #[test]
@@ -60,16 +64,16 @@ fn no_disk_is_dropped_or_replaced_by_an_iso_image() {
     let fixture = ova_fixture();
     fixture.run("gzip -k sys.vmdk");
     for with_descriptor in [true, false] {
-        let refused = |disks: &[&str]| {
+        let open = |disks: &[&str]| {
             pack(&fixture, disks, &format!("tools.iso {}", disks.join(" ")));
             if !with_descriptor {
                 fixture.run("tar --delete -f a.ova a.ovf");
             }
-            fixture.refused("a.ova")
+            fixture.open("a.ova")
         };
-        assert!(matches!(refused(&["sys.vmdk.gz"]), ImageRefusal::ArchivedDisk { name, .. } if name == "sys.vmdk.gz"));
+        assert!(open(&["sys.vmdk.gz"]).unwrap().is_compressed());
         for disks in [["disk.raw", "sys.vmdk"], ["disk.raw", "sys.vmdk.gz"]] {
-            assert_eq!(refused(&disks), ImageRefusal::MultipleDisks { names: disks.join(", ") });
+            assert_eq!(refusal(open(&disks).unwrap_err()), ImageRefusal::MultipleDisks { names: disks.join(", ") });
         }
     }
     pack(&fixture, &[], "tools.iso");
@@ -93,11 +97,12 @@ fn a_descriptor_is_read_as_its_exporter_saved_it() {
     for bytes in saved {
         fixture.write("a.ovf", &bytes);
         fixture.run("tar -cf a.ova ._a.ovf a.ovf disk.raw R&D-é.vmdk");
-        assert_eq!(fixture.open("a.ova").unwrap().header(), VMDK);
+        assert_eq!(fixture.open("a.ova").unwrap().header().unwrap(), VMDK);
     }
     for (text, reason) in [
         (text.replace("</Envelope>", ""), OvfError::Malformed { line: 5 }),
         ("<a>".repeat(100_000), OvfError::Malformed { line: 1 }),
+        (format!("<a>{}</a>", "<b/>".repeat(200_000)), OvfError::Malformed { line: 1 }),
         (text.replace("id='f0'", "id='f1'"), OvfError::DanglingReference),
     ] {
         fixture.write("a.ovf", text.as_bytes());

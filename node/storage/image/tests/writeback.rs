@@ -63,7 +63,7 @@ async fn an_import_and_a_restore_sync_every_16_mib() {
     fs::write(&image, vec![0x5a; BYTES]).unwrap();
     let image = inspect(&image, Some(DiskImageFormat::Raw)).await.unwrap().check_complete().await.unwrap();
     let mut imported = FsyncSizeRecorder::create(&fixture, "imported").await;
-    import(&tool(), &image, &mut imported, SIZE, &progress).await.unwrap();
+    import(&image, &mut imported, SIZE, &progress).await.unwrap();
     assert_eq!(imported.syncs_mib, [16, 16, 8]);
 
     let mut restored = FsyncSizeRecorder::create(&fixture, "restored").await;

@@ -16,4 +16,4 @@ mod sftp;
 mod source;
 
 pub use error::SourceError;
-pub use source::{DiskSource, OpenDisk, VmSource};
+pub use source::{DiskSource, OpenDisk, VmSource, needs_other_files};

@@ -9,14 +9,15 @@ use std::{
 
 use pollux_image::{
     ArchiveEntry, FileSlice, ImportSourceError, LayeredImage, NamedFile, QemuImg, ReferencedFiles as _,
-    archive_entries, decompress, is_compressed,
+    archive_entries, decompress, is_compressed, refers_to_other_files,
 };
 
 use self::disk::has_container_header;
 pub use self::disk::{DiskSource, OpenDisk};
 use crate::{
     description::{
-        self, BackingChain, DESCRIPTION_BYTES_MAX, DiskContent, HIBERNATED_MEMORY, SourceDisk, SourceVm, storage,
+        self, BackingChain, DESCRIPTION_BYTES_MAX, DescriptionError, DiskContent, HIBERNATED_MEMORY, SourceDisk,
+        SourceVm, storage,
     },
     disk_files::{DiskFile, DiskFiles, DiskLabel},
     error::SourceError,
@@ -25,8 +26,6 @@ use crate::{
     sftp::{SftpFiles, SshLocation},
 };
 
-/// Maximum size of an unpacked file, in bytes: that of a volume.
-const UNPACKED_BYTES_MAX: u64 = 16 << 40;
 /// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
 const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
 
@@ -71,9 +70,25 @@ fn join_chunks(chunks: &[NamedFile]) -> NamedFile {
     if let [whole] = chunks {
         return whole.clone();
     }
-    let parts: Vec<_> = chunks.iter().map(|chunk| chunk.data.clone()).collect();
-    let bytes = parts.iter().map(FileSlice::bytes).sum();
-    NamedFile { path: chunks[0].path.with_extension(""), data: FileSlice::new(parts, bytes) }
+    let parts = chunks.iter().map(|chunk| chunk.data.clone()).collect();
+    NamedFile { path: chunks[0].path.with_extension(""), data: FileSlice::joined(parts) }
+}
+
+/// True for a local file that is of no use without others: a description, a split VMDK, or an overlay. Blocks.
+#[must_use]
+pub fn needs_other_files(path: &Path) -> bool {
+    // Opening a pipe would block.
+    let is_regular = LocalFiles.status(path).is_ok_and(|status| status.kind == FileKind::Regular);
+    if !is_regular {
+        return false;
+    }
+    let Ok(head) = LocalFiles.open(path).and_then(|file| file.head(DESCRIPTION_BYTES_MAX + 1)) else { return false };
+    match description::parse(&head, None) {
+        Ok(None) => refers_to_other_files(&head),
+        // It may be the error page of a download.
+        Err(DescriptionError::Xml(_) | DescriptionError::UnknownXml | DescriptionError::TooLarge) => false,
+        Ok(Some(_)) | Err(_) => true,
+    }
 }
 
 impl VmSource {
@@ -261,7 +276,7 @@ impl SourceFiles {
         let is_named_as_archive =
             name.contains(".ova.") || name.contains(".tar.") || name.ends_with(".tgz") || name.ends_with(".ova");
         if is_named_as_archive {
-            main.data = decompress(&tool, &main.path, main.data, UNPACKED_BYTES_MAX)?;
+            main.data = decompress(&tool, &main.path, main.data)?;
         }
         let Some(entries) = archive_entries(&main.path, &main.data)? else {
             return Ok(Self::new(tool, host.clone(), host, main));
@@ -274,10 +289,7 @@ impl SourceFiles {
             ([only], _) => main.path.join(&only.name),
             ([], [only]) => main.path.join(&only.name),
             ([], _) => {
-                return Err(SourceError::Description {
-                    path: main.path,
-                    reason: description::DescriptionError::NoDescriptor,
-                });
+                return Err(SourceError::Description { path: main.path, reason: DescriptionError::NoDescriptor });
             }
             _ => return Err(SourceError::SeveralDescriptors(main.path)),
         };

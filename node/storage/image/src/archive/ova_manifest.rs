@@ -37,7 +37,7 @@ impl OvaManifest {
             let invalid = || ImageRefusal::ManifestLine { manifest: manifest.name.clone(), line };
             let (name, algorithm, value) = parse_line(text).ok_or_else(invalid)?;
             // The first line about a file counts.
-            if let Some(file) = entries.find(manifest, name)
+            if let Some(file) = entries.find(&manifest.name, name)
                 && parsed.checksum(file).is_none()
             {
                 parsed.checksums.push(OvaFileChecksum { file: file.clone(), algorithm, value });

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Maximum number of files in an archive.
-const FILES_MAX: usize = 64;
+pub(super) const FILES_MAX: usize = 64;
 /// Limit on all headers together. The `tar` crate reads long names, PAX records and sparse maps into memory, whatever
 /// their size.
 const HEADER_BYTES_MAX: usize = 1 << 20;
@@ -41,6 +41,7 @@ impl ArchiveEntry {
 }
 
 /// The regular files of an archive. No two have the same name.
+#[derive(Debug, Clone)]
 pub(super) struct ArchiveEntries {
     pub(super) files: Vec<ArchiveEntry>,
 }
@@ -100,9 +101,9 @@ impl ArchiveEntries {
         Ok(found.first().copied())
     }
 
-    /// The file that `from` refers to as `name`: relative to its folder, or else to the root of the archive.
-    pub(super) fn find(&self, from: &ArchiveEntry, name: &str) -> Option<&ArchiveEntry> {
-        let folder = from.name.rsplit_once('/').map_or("", |(folder, _)| folder);
+    /// The file that the one at `from` calls `name`: relative to its folder, or else to the root of the archive.
+    pub(super) fn find(&self, from: &str, name: &str) -> Option<&ArchiveEntry> {
+        let folder = from.rsplit_once('/').map_or("", |(folder, _)| folder);
         let paths = [normalise(&format!("{folder}/{name}")), normalise(name)];
         let exact = paths.iter().find_map(|path| self.iter().find(|entry| entry.name == *path));
         // Of two files that differ only in their spelling, neither is known to be the right one.

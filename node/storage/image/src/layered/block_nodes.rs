@@ -10,25 +10,23 @@ use std::{
 
 use futures::future::join_all;
 use pollux_disk::{BlockBackend, nbd::serve};
-use rustix::{
-    fs::{MemfdFlags, memfd_create},
-    io::{FdFlags, fcntl_setfd},
-};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
-use tokio::net::UnixStream;
+use tokio::{net::UnixStream, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    probe::Layer,
-    vmdk_descriptor::{ExtentKind, NO_PARENT},
-};
+use super::probe::Layer;
 use crate::{
-    convert::{ImageConvertError, block_node, nbd_node, serve_options, socket_pair},
+    convert::{
+        ImageConvertError, ImageConvertProgress, MeteredDisk, QemuImgPass, block_node, nbd_node, serve_options,
+        socket_pair,
+    },
     empty_qcow2,
     file_export_to_qemu_img::FileDisk,
     file_slice::FileSlice,
     header::{DiskImageFormat, SECTOR},
-    qemu_img::{QemuImg, QemuImgError, QemuImgExit},
+    qemu_img::{QemuImg, QemuImgError, QemuImgExit, QemuImgInput},
+    vmdk_descriptor::{ExtentKind, NO_PARENT},
 };
 
 /// The formats that QEMU reads with a backing file.
@@ -38,7 +36,9 @@ const WITH_BACKING: [&str; 4] = ["qcow", "qcow2", "qed", "vmdk"];
 #[derive(Default)]
 pub(super) struct BlockNodes {
     top: Value,
-    /// The descriptors that the nodes name by number. They must stay open until `qemu-img` has started.
+    /// The other end of the first NBD connection, which the nodes name as descriptor 0.
+    first_connection: Option<OwnedFd>,
+    /// The other descriptors that the nodes name by number.
     inherited: Vec<OwnedFd>,
     /// Our end of each NBD connection, with the file behind it.
     served: Vec<(UnixStream, FileDisk)>,
@@ -106,18 +106,20 @@ impl BlockNodes {
     /// An NBD node for `file`.
     fn connect(&mut self, file: &FileSlice) -> Result<Value, ImageConvertError> {
         let (ours, theirs): (_, OwnedFd) = socket_pair()?;
-        // Without close-on-exec, `qemu-img` inherits the socket.
-        fcntl_setfd(&theirs, FdFlags::empty()).map_err(ImageConvertError::io("passing a socket"))?;
+        self.served.push((ours, FileDisk::new(file.clone())));
+        if self.first_connection.is_none() {
+            self.first_connection = Some(theirs);
+            return Ok(nbd_node(0));
+        }
         let node = nbd_node(theirs.as_raw_fd());
         self.inherited.push(theirs);
-        self.served.push((ours, FileDisk::new(file.clone())));
         Ok(node)
     }
 
     /// The path at which `qemu-img` finds these bytes.
     fn memory_file(&mut self, content: &[u8]) -> Result<String, ImageConvertError> {
         let create = || -> io::Result<File> {
-            let mut file = File::from(memfd_create("pollux-vmdk", MemfdFlags::empty())?);
+            let mut file = File::from(memfd_create("pollux-vmdk", MemfdFlags::CLOEXEC)?);
             file.write_all(content)?;
             Ok(file)
         };
@@ -128,36 +130,54 @@ impl BlockNodes {
     }
 
     /// The output of `qemu-img info`.
-    pub(super) async fn inspect(self, tool: &QemuImg) -> Result<Vec<u8>, QemuImgError> {
-        let argument = format!("json:{}", self.top);
-        let stop = CancellationToken::new();
-        self.serve_during(tool.inspect(&["info", "--output=json", &argument], Stdio::null()), &stop).await
+    pub(super) async fn inspect(mut self, tool: &QemuImg) -> Result<Vec<u8>, QemuImgError> {
+        let source = format!("json:{}", self.top);
+        let arguments = ["info", "--output=json", &source];
+        let inspecting = tool.inspect(&arguments, self.take_input());
+        self.serve_during(inspecting, &CancellationToken::new(), &watch::Sender::default()).await
     }
 
-    /// Writes the disk's data to `target`.
-    pub(super) async fn convert(
-        self,
+    /// Writes the disk's data to `target`, or compares it with that. `progress` counts the bytes read from its files.
+    pub(super) async fn run(
+        mut self,
         tool: &QemuImg,
+        pass: QemuImgPass,
         target: &mut impl BlockBackend,
+        progress: &watch::Sender<ImageConvertProgress>,
     ) -> Result<QemuImgExit, ImageConvertError> {
         let (ours, theirs) = socket_pair()?;
         let source = format!("json:{}", self.top);
         let output = block_node(DiskImageFormat::Raw, 1);
+        let mut arguments = pass.arguments(DiskImageFormat::Raw);
+        arguments.extend([source.as_str(), &output]);
+
         let stop = CancellationToken::new();
-        let arguments = ["convert", "-n", "--target-is-zero", "-O", "raw", &source, &output];
-        let options = serve_options(false);
-        let converting = self.serve_during(tool.run(tool.limits, &arguments, (Stdio::null(), theirs)), &stop);
-        let (exit, _) = tokio::join!(converting, serve(ours, target, &options, &stop));
+        let options = serve_options(pass == QemuImgPass::Compare);
+        let running = tool.run(tool.limits, &arguments, self.take_input(), theirs);
+        let (exit, _) = tokio::join!(self.serve_during(running, &stop, progress), serve(ours, target, &options, &stop));
         Ok(exit?)
     }
 
+    fn take_input(&mut self) -> QemuImgInput {
+        let first = self.first_connection.take().map_or_else(Stdio::null, Stdio::from);
+        QemuImgInput { first, others: std::mem::take(&mut self.inherited) }
+    }
+
     /// Serves the files until `work` ends, which cancels `stop`.
-    async fn serve_during<T>(self, work: impl Future<Output = T>, stop: &CancellationToken) -> T {
+    async fn serve_during<T>(
+        self,
+        work: impl Future<Output = T>,
+        stop: &CancellationToken,
+        progress: &watch::Sender<ImageConvertProgress>,
+    ) -> T {
         let options = &serve_options(true);
-        let serving = self
-            .served
-            .into_iter()
-            .map(|(socket, mut disk)| async move { serve(socket, &mut disk, options, stop).await });
+        let mut serving = Vec::new();
+        for (socket, mut file) in self.served {
+            serving.push(async move {
+                let mut metered = MeteredDisk::counting_reads(&mut file, progress);
+                serve(socket, &mut metered, options, stop).await
+            });
+        }
         let working = async {
             let _guard = stop.drop_guard_ref();
             work.await

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use super::{
     FILES_MAX, NamedFile, ReferencedFiles, vhdx,
-    vmdk_descriptor::{self, ExtentKind, VmdkDescriptor, VmdkExtent, malformed},
     watched_file::{ReadFailure, watch},
 };
 use crate::{
@@ -13,21 +12,11 @@ use crate::{
     foreign_text::decode_declared,
     header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, SECTOR, be32, le64},
     import_source::ImportSourceError,
+    vmdk_descriptor::{self, ExtentKind, VmdkDescriptor, VmdkExtent, malformed},
 };
 
-/// The formats that only `qemu-img` parses: the offset and the bytes of the magic number, the driver, and whether the
-/// file is [guarded](watch). QEMU's drivers for VHD and VHDX notice a truncation themselves.
-const OTHER_FORMATS: [(usize, &[u8], &str, bool); 9] = [
-    (0, b"vhdxfile", "vhdx", false),
-    (0, b"conectix", "vpc", false),
-    (64, b"\x7f\x10\xda\xbe", "vdi", true),
-    (0, b"QED\0", "qed", true),
-    (0, b"QFI\xfb\0\0\0\x01", "qcow", true),
-    (0, b"WithoutFreeSpace", "parallels", true),
-    (0, b"WithouFreSpacExt", "parallels", true),
-    (0, b"Bochs Virtual HD Image", "bochs", true),
-    (0, b"#!/bin/sh\n#V2.0 Format\n", "cloop", true),
-];
+/// The drivers of QEMU that notice a truncation themselves, so that their files need no [guard](watch).
+const NOTICE_TRUNCATION: [&str; 3] = ["vhdx", "vpc", "dmg"];
 /// The disk type of a VHD that holds only the changes to its parent. QEMU would read it without the parent.
 const DIFFERENCING_VHD: u32 = 4;
 /// The offset of the number of internal snapshots in the header of a qcow2.
@@ -160,18 +149,10 @@ fn add_extent(
 
 /// Opens a layer that is not a VMDK descriptor.
 fn single_file(file: NamedFile, head: Vec<u8>, failure: &ReadFailure) -> Result<Layer, ImageReadError> {
-    let other_format = OTHER_FORMATS.into_iter().find(|(at, magic, ..)| detect::has_magic(&head, *at, magic));
-    if let Some((.., driver, is_guarded)) = other_format {
-        check_variant(driver, &file.data, &head)?;
-        return Ok(Layer::new(watch(file, head, is_guarded, failure), driver, None));
-    }
-
-    // A DMG has its magic number in its last sector.
-    let mut trailer = [0; 4];
-    if file.data.read_at(&mut trailer, file.data.bytes.saturating_sub(SECTOR))? == 4 && trailer == *b"koly" {
-        return Ok(Layer::new(watch(file, head, false, failure), "dmg", None));
-    }
-    parsed_file(file, head, failure)
+    let Some(driver) = detect::other_format(&file.data, &head)? else { return parsed_file(file, head, failure) };
+    check_variant(driver, &file.data, &head)?;
+    let is_guarded = !NOTICE_TRUNCATION.contains(&driver);
+    Ok(Layer::new(watch(file, head, is_guarded, failure), driver, None))
 }
 
 /// Refuses the variants of VHD and VHDX that QEMU cannot read correctly.
@@ -214,15 +195,12 @@ fn parsed_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) ->
         DiskImageFormat::Qcow2 => (header::qcow2_layer(&head)?, None),
         DiskImageFormat::Vmdk => {
             let (size, text) = header::vmdk_layer(&head)?;
-            if text.first() == Some(&0) {
-                return Err(ImageRefusal::SplitVmdk.into());
-            }
             (size, Some(vmdk_descriptor::parse(&decode_declared(text))?))
         }
     };
     let is_iso = format == DiskImageFormat::Raw && matches!(head.get(32_769..32_774), Some(b"CD001" | b"BEA01"));
     if is_iso {
-        detect::check_iso(file.data.clone())?;
+        detect::check_iso(&file.data)?;
     }
 
     let file = watch(file, head, false, failure);

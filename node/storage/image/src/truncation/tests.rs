@@ -72,7 +72,7 @@ impl ImageFixture {
 
 /// True if the image is accepted when truncated to `bytes` bytes.
 fn is_accepted(image: &SourceImage, bytes: u64) -> bool {
-    match check(&image.image.slice(0, bytes).unwrap(), image.header(), &CancellationToken::new()) {
+    match check(&image.disk.data.slice(0, bytes).unwrap(), image.header().unwrap(), &CancellationToken::new()) {
         Ok(()) => true,
         Err(ImageReadError::Refused(ImageRefusal::Truncated { bytes: reported })) if reported == bytes => false,
         Err(other) => panic!("cut at {bytes}: {other:?}"),
@@ -140,7 +140,7 @@ fn vmdk_with_oversized_grain_tables_is_rejected() {
     assert!(is_accepted(&image, bytes));
 
     file.write_all_at(&u32::MAX.to_le_bytes(), ENTRIES_PER_TABLE_AT).unwrap();
-    let error = check(&image.image, image.header(), &CancellationToken::new()).unwrap_err();
+    let error = check(&image.disk.data, image.header().unwrap(), &CancellationToken::new()).unwrap_err();
     assert!(
         matches!(&error, ImageReadError::Refused(why) if why.to_string().ends_with("tables are too large")),
         "{error:?}"
@@ -159,7 +159,7 @@ fn invalid_and_overlapping_tables_are_rejected() {
         image[40..48].copy_from_slice(&offset.to_be_bytes());
         fs::write(&path, image).unwrap();
         let image = SourceImage::open(&path, None).unwrap();
-        match check(&image.image, image.header(), &CancellationToken::new()) {
+        match check(&image.disk.data, image.header().unwrap(), &CancellationToken::new()) {
             Err(ImageReadError::Refused(refused)) => refused.to_string(),
             other => panic!("{other:?}"),
         }

@@ -9,7 +9,7 @@ use pollux_image::{
     ArchiveEntry, ImageConvertError, ImportSourceError, LayeredImage, NamedFile, decompress, verify_with_manifest,
 };
 
-use super::{SourceFiles, UNPACKED_BYTES_MAX, blocking};
+use super::{SourceFiles, blocking};
 use crate::{
     description::BackingChain,
     disk_files::DiskLabel,
@@ -72,7 +72,7 @@ impl DiskSource {
         if source.is_compressed {
             let tool = tool.clone();
             let packed = file.clone();
-            file.data = blocking(move || Ok(decompress(&tool, &packed.path, packed.data, UNPACKED_BYTES_MAX)?)).await?;
+            file.data = blocking(move || Ok(decompress(&tool, &packed.path, packed.data)?)).await?;
         }
 
         let image = LayeredImage::open(&tool, source.access.clone(), file, source.is_raw).await?;

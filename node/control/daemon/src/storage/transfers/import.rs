@@ -189,7 +189,7 @@ impl DaemonApiService {
         let progress = watch::Sender::new(ImageConvertProgress::default());
         // The copy fails beyond this limit, instead of filling pools that running VMs need. Each file gets a fresh one.
         let limit = self.writable_bytes(pool_names).await?;
-        let importing = pollux_image::import(&self.0.image_tool, image, disk, limit, &progress);
+        let importing = pollux_image::import(image, disk, limit, &progress);
         with_progress(reporter, &progress, COPYING, importing).await?;
         if changes.is_empty() {
             return Ok(());

@@ -3,28 +3,28 @@
 use crate::header::{DiskImageFormat, ImageRefusal, SECTOR};
 
 /// The content ID that stands for no parent.
-pub(super) const NO_PARENT: u32 = u32::MAX;
+pub(crate) const NO_PARENT: u32 = u32::MAX;
 
 /// The settings that determine the disk's content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct VmdkDescriptor {
     /// Changes whenever the disk is written.
-    pub(super) content_id: u32,
+    pub(crate) content_id: u32,
     /// The file of the parent, and the content ID that it must have.
-    pub(super) parent: Option<(String, u32)>,
-    pub(super) extents: Vec<VmdkExtent>,
+    pub(crate) parent: Option<(String, u32)>,
+    pub(crate) extents: Vec<VmdkExtent>,
 }
 
 /// A part of the disk, in a file of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct VmdkExtent {
-    pub(super) bytes: u64,
-    pub(super) kind: ExtentKind,
-    pub(super) file: String,
+pub(crate) struct VmdkExtent {
+    pub(crate) bytes: u64,
+    pub(crate) kind: ExtentKind,
+    pub(crate) file: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ExtentKind {
+pub(crate) enum ExtentKind {
     /// Raw data, from this byte of the file on.
     Flat(u64),
     /// A sparse extent of Workstation, or a snapshot on VMFS 5.
@@ -34,7 +34,7 @@ pub(super) enum ExtentKind {
 }
 
 /// True if a file that begins with `head` is a descriptor.
-pub(super) fn is_descriptor(head: &[u8]) -> bool {
+pub(crate) fn is_descriptor(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(&head[..head.len().min(512)]).to_ascii_lowercase();
     let text = text.trim_start_matches('\u{feff}').trim_start();
     text.starts_with("# disk descriptorfile") || (text.starts_with("version") && text.contains("createtype"))
@@ -100,6 +100,6 @@ fn extent(line: &str) -> Result<VmdkExtent, ImageRefusal> {
     Ok(VmdkExtent { bytes: bytes(size)?, kind, file: file.ok_or_else(invalid)?.to_owned() })
 }
 
-pub(super) fn malformed(reason: &'static str) -> ImageRefusal {
+pub(crate) fn malformed(reason: &'static str) -> ImageRefusal {
     ImageRefusal::Malformed { format: DiskImageFormat::Vmdk, reason }
 }

@@ -1,0 +1,254 @@
+//! Finds the disk in a file that the daemon is given, and confines the reader to that file.
+//!
+//! ```text
+//!   file -> unpack it -> find the disk in an archive -> unpack that -> check its header
+//! ```
+//!
+//! Each step applies only if the content calls for it. The daemon is root, so it opens no file that an image names: a
+//! disk of several files has to come in an archive.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    archive::{self, ArchivedDisk},
+    convert::ImageConvertError,
+    decompress::{UnpackSpace, decompress_into},
+    detect::{self, DetectedImage},
+    file_slice::{FileSlice, ImageReadError},
+    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal},
+    import_source::{ImportSourceError, ImportSourceFile},
+    layered::{LayeredImage, NamedFile, ReferencedFiles},
+    qemu_img::QemuImg,
+    references::{Reference, references},
+};
+
+/// How often a disk may be compressed: with its archive, and in it.
+const COMPRESSIONS_MAX: usize = 2;
+
+/// An open file that holds a whole disk.
+#[derive(Debug, Clone)]
+pub struct SourceImage {
+    opened: ImportSourceFile,
+    pub(crate) disk: FoundDisk,
+}
+
+/// The first file of a disk.
+#[derive(Debug, Clone)]
+pub(crate) struct FoundDisk {
+    pub(crate) data: FileSlice,
+    content: Content,
+    archive: Option<ArchivedDisk>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Compressed,
+    /// A raw, qcow2 or VMDK image that needs no other file.
+    Parsed(ImageHeader),
+    /// Its size is known only when it is opened as a [`LayeredImage`].
+    Unparsed,
+}
+
+/// Refuses every file that an image names.
+struct NoOtherFiles;
+
+impl ReferencedFiles for NoOtherFiles {
+    fn open(&self, from: &Path, _name: &str) -> Result<NamedFile, ImportSourceError> {
+        Err(ImportSourceError::at(from, ImageRefusal::ExternalFiles))
+    }
+
+    fn open_or_copy(&self, from: &Path, name: &str) -> Result<NamedFile, ImportSourceError> {
+        self.open(from, name)
+    }
+}
+
+impl FoundDisk {
+    /// A file whose format the user has given. It is neither unpacked nor searched.
+    fn in_format(data: FileSlice, format: DiskImageFormat) -> Result<Self, ImageReadError> {
+        let head = data.head(HEAD_BYTES)?;
+        let header = header::read(format, &head, data.bytes)?;
+        // The first bytes of a raw disk are the guest's.
+        if format != DiskImageFormat::Raw {
+            refuse_references(&head)?;
+        }
+        Ok(Self { data, content: Content::Parsed(header), archive: None })
+    }
+
+    /// The disk in a file of unknown content.
+    pub(crate) fn detect(file: FileSlice) -> Result<Self, ImageReadError> {
+        let head = file.head(HEAD_BYTES)?;
+        if !detect::is_tar(&head) {
+            refuse_references(&head)?;
+            let detected = detect::recognise(&file, &head)?;
+            return Self::new(file, &head, detected, None);
+        }
+        let archive = archive::find_disk(&file)?;
+        Self::in_archive(archive.file.data.clone(), archive)
+    }
+
+    /// `data` is the disk of `archive`, as it is stored or unpacked.
+    fn in_archive(data: FileSlice, archive: ArchivedDisk) -> Result<Self, ImageReadError> {
+        let head = data.head(HEAD_BYTES)?;
+        let name = archive.file.name.clone();
+        let detected = detect::recognise(&data, &head)
+            .map_err(|error| wrap_refusal(error, |reason| ImageRefusal::ArchivedDisk { name, reason }))?;
+        Self::new(data, &head, detected, Some(archive))
+    }
+
+    fn new(
+        file: FileSlice,
+        head: &[u8],
+        detected: DetectedImage,
+        archive: Option<ArchivedDisk>,
+    ) -> Result<Self, ImageReadError> {
+        let (data, content) = match detected {
+            DetectedImage::Compressed => (file, Content::Compressed),
+            DetectedImage::Parsed(format, image) if references(head).is_empty() => {
+                let header = header::read(format, head, image.bytes)?;
+                (image, Content::Parsed(header))
+            }
+            DetectedImage::Parsed(..) | DetectedImage::Other => (file, Content::Unparsed),
+        };
+        Ok(Self { data, content, archive })
+    }
+
+    pub(crate) fn header(&self) -> Option<ImageHeader> {
+        match self.content {
+            Content::Parsed(header) => Some(header),
+            Content::Compressed | Content::Unparsed => None,
+        }
+    }
+
+    /// Reads the files that its manifest covers, if it has one, until `stop`. Blocks.
+    pub(crate) fn verify_checksums(&self, stop: &CancellationToken) -> Result<(), ImageReadError> {
+        let Some(archive) = &self.archive else { return Ok(()) };
+        archive.checksums.iter().try_for_each(|checksum| checksum.verify(stop))
+    }
+}
+
+impl SourceImage {
+    /// Opens a file and finds its disk. Without a `format` the content decides. Blocks.
+    ///
+    /// # Errors
+    /// See [`ImportSourceError`].
+    pub fn open(path: &Path, format: Option<DiskImageFormat>) -> Result<Self, ImportSourceError> {
+        Self::open_as(path, |file| match format {
+            Some(format) => FoundDisk::in_format(file, format),
+            None => FoundDisk::detect(file),
+        })
+    }
+
+    /// The same for an ISO image. It may be behind a symbolic link, like `virtio-win.iso`: its content is always
+    /// checked, so a link cannot expose other kinds of files.
+    ///
+    /// # Errors
+    /// See [`ImportSourceError`].
+    pub fn open_iso(path: &Path) -> Result<Self, ImportSourceError> {
+        let target = path.canonicalize().map_err(|source| ImportSourceError::Open { path: path.to_owned(), source })?;
+        Self::open_as(&target, |file| {
+            detect::check_iso(&file)?;
+            FoundDisk::in_format(file, DiskImageFormat::Raw)
+        })
+    }
+
+    fn open_as(
+        path: &Path,
+        find_disk: impl FnOnce(FileSlice) -> Result<FoundDisk, ImageReadError>,
+    ) -> Result<Self, ImportSourceError> {
+        let opened = ImportSourceFile::open(path)?;
+        let disk = find_disk(opened.full_slice()).map_err(|error| opened.source_error(error))?;
+        Ok(Self { opened, disk })
+    }
+
+    /// True if it has to be [unpacked](Self::unpack) before it can be inspected.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        self.disk.content == Content::Compressed
+    }
+
+    /// Unpacks it into `space`, in the sandbox of `tool`. Gives up at `stop`. Blocks.
+    ///
+    /// # Errors
+    /// It is damaged, does not fit, or has a content that is refused.
+    pub fn unpack(
+        mut self,
+        tool: &QemuImg,
+        space: &mut dyn UnpackSpace,
+        stop: &CancellationToken,
+    ) -> Result<Self, ImageConvertError> {
+        for _ in 0..COMPRESSIONS_MAX {
+            if !self.is_compressed() {
+                break;
+            }
+            let unpacked = decompress_into(tool, &self.disk_path(), self.disk.data.clone(), space, stop)?;
+            let found = match self.disk.archive.take() {
+                Some(archive) => FoundDisk::in_archive(unpacked, archive),
+                None => FoundDisk::detect(unpacked),
+            };
+            // Advice such as `--format raw` holds for the content, and not for the compressed file.
+            let found = found.map_err(|error| wrap_refusal(error, |reason| ImageRefusal::Unpacked { reason }));
+            self.disk = found.map_err(|error| self.opened.source_error(error))?;
+        }
+        Ok(self)
+    }
+
+    /// The format and size of a raw, qcow2 or VMDK image in one file.
+    #[must_use]
+    pub fn header(&self) -> Option<ImageHeader> {
+        self.disk.header()
+    }
+
+    /// The length of the disk's first file, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.disk.data.bytes
+    }
+
+    /// Opens its disk for reading.
+    pub(crate) async fn open_disk(&self, tool: &QemuImg) -> Result<LayeredImage, ImageConvertError> {
+        let other_files: Arc<dyn ReferencedFiles> = match &self.disk.archive {
+            Some(archive) => Arc::new(archive.siblings(self.opened.path())),
+            None => Arc::new(NoOtherFiles),
+        };
+        let file = NamedFile { path: self.disk_path(), data: self.disk.data.clone() };
+        let is_raw = self.header().is_some_and(|header| header.format == DiskImageFormat::Raw);
+        LayeredImage::open(tool, other_files, file, is_raw).await
+    }
+
+    fn disk_path(&self) -> PathBuf {
+        match &self.disk.archive {
+            Some(archive) => self.opened.path().join(&archive.file.name),
+            None => self.opened.path().to_owned(),
+        }
+    }
+
+    /// Checks that nobody has written to it since it was opened, according to the kernel.
+    pub(crate) fn check_unchanged(&self) -> Result<(), ImportSourceError> {
+        self.opened.check_unchanged()
+    }
+
+    pub(crate) fn error(&self, error: impl Into<ImageReadError>) -> ImportSourceError {
+        self.opened.source_error(error.into())
+    }
+}
+
+/// Refuses an image that needs other files, with better advice than [`NoOtherFiles`] can give.
+fn refuse_references(head: &[u8]) -> Result<(), ImageRefusal> {
+    match references(head).first() {
+        Some(Reference::Parent(_)) => Err(ImageRefusal::BackingFile),
+        Some(Reference::Extent(_)) => Err(ImageRefusal::SeparateExtents),
+        None => Ok(()),
+    }
+}
+
+fn wrap_refusal(error: ImageReadError, wrap: impl FnOnce(Box<ImageRefusal>) -> ImageRefusal) -> ImageReadError {
+    match error {
+        ImageReadError::Refused(reason) => wrap(Box::new(reason)).into(),
+        ImageReadError::Read(_) => error,
+    }
+}
