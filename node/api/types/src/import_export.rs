@@ -28,8 +28,9 @@ pub enum ImageFormat {
 pub struct ImportVolume {
     /// Absolute path of a regular file on the responding node, without symbolic links.
     pub path: String,
-    /// Format of the file. By default it is detected from the content: one of these formats, a VHD of fixed size, a tar archive (such as an OVA)
-    /// with one disk in it, or raw if it has a partition table, a boot sector or a file system.
+    /// Format of the file. By default it is detected from the content: one of these formats, VHD, VHDX, VDI, QED or
+    /// Parallels, a tar archive (such as an OVA) with one disk in it, or raw if it has a partition table, a boot sector
+    /// or a file system. Such a file may be compressed. No other file that it names is read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ImageFormat>,
     /// Absolute paths of incremental exports (see `since`) on top of that image, in order. They are applied before the
@@ -44,6 +45,10 @@ pub struct ImportVolume {
     /// Largest disk in the image that is accepted, in bytes.
     #[serde(default = "import_bytes_max")]
     pub bytes_max: u64,
+    /// The client reads the disk, and sends its content of this many bytes with `PUT /v1/transfers/{id}/content`. Then
+    /// `path` only names it in messages, and `format` is ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streamed_bytes: Option<u64>,
 }
 
 /// Create a VM from an image. The responding node imports the image and creates the VM, whether or not the client
@@ -80,6 +85,10 @@ pub struct NewVmImageSource {
     /// Largest disk in the image that is accepted, in bytes.
     #[serde(default = "import_bytes_max")]
     pub bytes_max: u64,
+    /// The client reads the disk, and sends its content of this many bytes with `PUT /v1/transfers/{id}/content`. Then
+    /// `path` only names it in messages, and `format` is ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streamed_bytes: Option<u64>,
 }
 
 /// Export a volume to a new file on the responding node.

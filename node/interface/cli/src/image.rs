@@ -10,9 +10,9 @@ use crate::{
     CliContext,
     confirm::confirm,
     exit::CliError,
-    output::{age, bytes, list, mib, note, now_ms, show, table},
+    output::{age, bytes, list, mib, note, now_ms, printable, show, table},
     pool_selection::select_named_pools,
-    vm::{FirmwareKind, needs_uefi, note_dropped_settings, printable},
+    vm::{FirmwareKind, needs_uefi, note_dropped_settings},
     volume::send_and_follow,
 };
 
@@ -160,7 +160,7 @@ async fn import_file(
     }
 
     let job = client.import_image(&request).await?;
-    Box::pin(send_and_follow(client, job, &[Some(disk)])).await
+    Box::pin(send_and_follow(client, job, &[Some(disk)])).await.map(drop)
 }
 
 async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliError> {

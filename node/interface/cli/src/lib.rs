@@ -23,6 +23,7 @@ mod chaos;
 mod cluster;
 mod completions;
 mod confirm;
+mod disk_file;
 mod dry_run;
 mod events;
 mod exit;

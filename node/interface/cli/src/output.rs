@@ -97,6 +97,11 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
+/// Descriptions and images are untrusted, and must not control the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
+}
+
 /// A failure as JSON.
 pub(crate) fn error_json(failure: &CliError) -> serde_json::Value {
     let CliError { exit, code, subjects, message, todo } = failure;

@@ -58,7 +58,7 @@ pub fn source_error(error: SourceError) -> ApiError {
 }
 
 /// Sends the disks of an import; `None` is a blank one. `ended` waits for the end of the job, which has deleted its
-/// volumes by then if it failed.
+/// volumes by then if it failed. Returns the job as it ended.
 ///
 /// # Errors
 /// A disk cannot be read, or the job failed.
@@ -67,7 +67,7 @@ pub async fn send_disks<E: From<ApiError>>(
     job: u64,
     disks: &[Option<OpenDisk>],
     ended: impl Future<Output = Result<ImportExportJobView, E>>,
-) -> Result<(), E> {
+) -> Result<ImportExportJobView, E> {
     let (sender, content) = DiskStreamSender::new();
     let reading = async move {
         for disk in disks {
@@ -89,7 +89,7 @@ pub async fn send_disks<E: From<ApiError>>(
         ended_job = &mut ended => (Ok(()), Ok(()), ended_job?),
     };
 
-    let Some(job_error) = ended_job.error else { return Ok(()) };
+    let Some(job_error) = ended_job.error else { return Ok(ended_job) };
     // In this case the daemon knows only that the stream ended, so an error on this side says more.
     if job_error.code == ErrorCode::UploadIncomplete {
         if let Err(error) = sent

@@ -121,7 +121,7 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
             let request = source.with_firmware(request);
             let (request, disk) = source.open(request, image.pools.clone()).await?;
             let job = import_when_free(client, &request).await?;
-            send_disks(client, job.id, &[Some(disk)], wait_for_job(client, job.id)).await
+            send_disks(client, job.id, &[Some(disk)], wait_for_job(client, job.id)).await.map(drop)
         }
         (Action::Create, ResourceKind::Volume) => {
             let volume = &site.volumes[&name];

@@ -1,4 +1,4 @@
-//! The file from which an image is added.
+//! The file from which an image is added, or a disk is imported that the client reads.
 
 use pollux_api::{AddImage, ApiError, ErrorCode, ImportImage};
 use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm};
@@ -47,14 +47,24 @@ impl ImageSource {
         AddImage { uefi: true, secure_boot: image.secure_boot || vm.secure_boot, ..image }
     }
 
+    /// Opens and verifies the disk.
+    ///
+    /// # Errors
+    /// The disk is damaged, or cannot be read.
+    pub async fn open_disk(self) -> Result<OpenDisk, ApiError> {
+        let disk = Box::pin(self.disk.open()).await.map_err(source_error)?;
+        Box::pin(disk.verify()).await.map_err(source_error)?;
+        Ok(disk)
+    }
+
     /// Opens and verifies the disk. Returns it with the request that begins its import.
     ///
     /// # Errors
     /// The disk is damaged, or cannot be read.
     pub async fn open(self, image: AddImage, pools: Vec<String>) -> Result<(ImportImage, OpenDisk), ApiError> {
-        let disk = Box::pin(self.disk.open()).await.map_err(source_error)?;
-        Box::pin(disk.verify()).await.map_err(source_error)?;
+        let source = self.location.clone();
+        let disk = self.open_disk().await?;
         let image = AddImage { iso: image.iso || disk.image.is_iso(), ..image };
-        Ok((ImportImage { image, size_bytes: disk.image.size(), pools, source: self.location }, disk))
+        Ok((ImportImage { image, size_bytes: disk.image.size(), pools, source }, disk))
     }
 }

@@ -1,16 +1,18 @@
-//! `pollux vm import`, with real disk images, `qemu-img` and `sshd`.
+//! `pollux vm import` and the other imports of disks, with real disk images, `qemu-img` and `sshd`.
 
 use std::{
     fs,
-    io::Read as _,
+    io::{Cursor, Read as _},
     process::{Command, Stdio},
+    time::Duration,
 };
 
+use pollux_api::{ApiError, ErrorCode, ReserveUploadRequest};
 use serde_json::{Value, json};
 
 use crate::{
     backups::disk_content,
-    harness::{CliOutput, TestCluster, command, shell, tool},
+    harness::{CliOutput, SSH_KEY, TestCluster, command, shell, tool, wait_for},
 };
 
 const DESCRIPTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/vms");
@@ -26,6 +28,13 @@ fn with_source(subformat: &str) -> TestCluster {
     cluster
 }
 
+/// The number of files of a disk. An archive counts as one.
+#[derive(Clone, Copy)]
+enum DiskFiles {
+    One,
+    Several,
+}
+
 impl TestCluster {
     fn import(&self, source: &str, flags: &str) -> CliOutput {
         self.run(&format!("vm import {}/{source} {flags}", self.dir().display()))
@@ -39,6 +48,47 @@ impl TestCluster {
         }
         assert_eq!((&vm["vcpus"], &vm["memory_mib"], &vm["notes"]), (&json!(2), &json!(512), &json!("Zoë & Co.")));
         assert!(vm["firmware"].is_string() && vm["disks"][1].is_object(), "{vm}");
+    }
+
+    /// Uploads a file and creates a stopped VM from it, with the requests of the web UI.
+    fn create_from_upload(&self, name: &str, file: &str) -> Result<(), ApiError> {
+        let client = self.client("n1");
+        let content = fs::read(self.dir().join(file)).unwrap();
+        let reservation = ReserveUploadRequest { name: file.to_owned(), size_bytes: content.len() as u64 };
+        let upload = self.block_on(client.begin_upload(&reservation)).unwrap();
+        let upload = self.block_on(client.fill_upload(&upload, Cursor::new(content))).unwrap();
+
+        let request = json!({ "vm": { "name": name, "start": false }, "image": { "path": upload.path } });
+        let job = self.block_on(client.import_vm(&serde_json::from_value(request).unwrap()))?;
+        wait_for("the end of the import", || {
+            let now = self.block_on(client.transfer_after(&job.id.to_string(), None, Duration::ZERO)).unwrap().view;
+            if now.ended() { Ok(now.error.map_or(Ok(()), Err)) } else { Err(now.phase) }
+        })
+    }
+
+    /// Imports `file` with `volume import`, with `vm create --image` and as an upload, into volumes that begin with
+    /// `name`. An upload of only one of a disk's files must be refused.
+    #[track_caller]
+    fn assert_each_import_yields(&self, name: &str, file: &str, files: DiskFiles, content: &[u8]) {
+        let path = self.dir().join(file).display().to_string();
+        self.run(&format!("volume import {name}-volume --from {path} --pool n1:fast")).success();
+        assert!(self.volume_content(&format!("{name}-volume")) == content, "volume import of {file}");
+
+        self.run(&format!("vm create {name}-vm --image {path} --no-cloud-init --no-start")).success();
+        assert!(self.volume_content(&format!("{name}-vm")) == content, "vm create from {file}");
+
+        let uploaded = self.create_from_upload(&format!("{name}-upload"), file);
+        match files {
+            DiskFiles::One => {
+                uploaded.unwrap();
+                assert!(self.volume_content(&format!("{name}-upload")) == content, "upload of {file}");
+            }
+            DiskFiles::Several => {
+                let refusal = uploaded.unwrap_err();
+                assert_eq!(refusal.code, ErrorCode::InvalidImage, "{refusal:?}");
+                assert!(refusal.message.starts_with(file) && refusal.message.contains("`pollux v"), "{refusal:?}");
+            }
+        }
     }
 
     #[track_caller]
@@ -280,6 +330,68 @@ fn unpacking_stops_before_the_temporary_directory_is_full() {
 }
 
 #[test]
+fn each_kind_of_source_works_for_each_import() {
+    let cluster = TestCluster::with_pool();
+    let mut content = disk_content(1);
+    content.truncate(2 << 20);
+    fs::write(cluster.dir().join("raw"), &content).unwrap();
+    shell(
+        cluster.dir(),
+        &format!(
+            "qemu-img convert -f raw -O vdi raw a.vdi; gzip -1 --keep a.vdi
+            qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse raw web-disk1.vmdk
+            sed /disk2/d {DESCRIPTIONS}/web.ovf > web.ovf; tar -cf split.tar *.vmdk"
+        ),
+    );
+
+    for (name, file, files) in [
+        ("other-format", "a.vdi", DiskFiles::One),
+        ("compressed", "a.vdi.gz", DiskFiles::One),
+        ("archived", "split.tar", DiskFiles::One),
+        ("split", "web-disk1.vmdk", DiskFiles::Several),
+        ("described", "web.ovf", DiskFiles::Several),
+    ] {
+        cluster.assert_each_import_yields(name, file, files, &content);
+    }
+    assert_eq!(fs::read_dir(cluster.state_dir("n1").join("uploads")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_compressed_or_split_disk_is_checked_like_any_other() {
+    let cluster = TestCluster::with_pool();
+    let dir = cluster.dir().display();
+    let import =
+        |file: &str, flags: &str| cluster.run(&format!("volume import a --from {dir}/{file} --pool n1:fast {flags}"));
+    shell(
+        cluster.dir(),
+        "qemu-img create -q -f qcow2 base.qcow2 4M; gzip --keep base.qcow2; echo '<html>' | gzip > page.gz
+        qemu-img create -q -f vmdk -o subformat=monolithicFlat split.vmdk 4M
+        mkdir vm; qemu-img create -q -f qcow2 -F qcow2 -b ../base.qcow2 vm/top.qcow2",
+    );
+
+    import("split.vmdk", "--max-size 2M").failed(2, &["exceeds the limit"]);
+    import("split.vmdk", "--size 2M").failed(2, &["--size"]);
+    import("split.vmdk", "--format qcow2").failed(2, &["is vmdk, not qcow2"]);
+    import("split.vmdk", "--detach").failed(2, &["omit --detach"]);
+    import("vm/top.qcow2", "").failed(2, &["base.qcow2", "outside"]);
+    // The size of a compressed disk shows only in the job.
+    for (flags, expected) in [("--max-size 2M", "exceeds the limit"), ("--size 2M", "--size")] {
+        let output = import("base.qcow2.gz", flags);
+        assert!(output.code != 0 && output.err.contains(expected), "{output:?}");
+    }
+    let refusal = cluster.create_from_upload("a", "page.gz").unwrap_err();
+    assert!(refusal.message.starts_with("page.gz") && refusal.message.contains("a web page"), "{refusal:?}");
+    cluster.assert_empty();
+
+    // The cloud-init disk is a file of the node, although the first disk is streamed.
+    fs::write(cluster.dir().join("key.pub"), SSH_KEY).unwrap();
+    let flags = format!("--ssh-key {dir}/key.pub --disk-size 8M --no-start");
+    cluster.run(&format!("vm create web --image {dir}/split.vmdk {flags}")).success();
+    assert_eq!(cluster.names("volume list").len(), 2);
+    assert_eq!(cluster.volume_content("web").len(), 8 << 20);
+}
+
+#[test]
 #[ignore = "slow: deploy/test --all"]
 fn disks_in_the_formats_of_qemu_img_are_read() {
     let cluster = TestCluster::with_pool();
@@ -287,19 +399,30 @@ fn disks_in_the_formats_of_qemu_img_are_read() {
     content.resize(8 << 20, 0);
     fs::write(cluster.dir().join("raw"), &content).unwrap();
     let convert = |options: &str| format!("qemu-img convert -f raw {options} raw $disk");
-    let formats = ["qcow2 -c", "qcow", "qed", "vdi", "vhdx", "vpc -o force_size", "parallels"];
-    let subformats = ["monolithicSparse", "monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"];
-    let mut scripts: Vec<_> = formats.map(|format| convert(&format!("-O {format}"))).into();
-    scripts.extend(subformats.map(|format| convert(&format!("-O vmdk -o subformat={format}"))));
-    scripts.push(convert("-O qcow2") + "; gzip $disk; mv $disk.gz $disk");
-    for format in ["qcow2", "vmdk"] {
-        let overlay = format!("qemu-img create -q -f {format} -F {format} -b base.{format} $disk");
-        scripts.push(format!("qemu-img convert -f raw -O {format} raw base.{format}; {overlay}"));
+    let mut scripts = Vec::new();
+    for format in ["qcow2 -c", "qcow", "qed", "vdi", "vhdx", "vpc -o force_size", "parallels", "vmdk"] {
+        scripts.push((convert(&format!("-O {format}")), DiskFiles::One));
     }
-    for (number, script) in scripts.iter().enumerate() {
-        shell(cluster.dir(), &format!("disk=d{number}.img; {script}"));
-        cluster.import(&format!("d{number}.img"), &format!("--name d{number}")).success();
-        assert!(cluster.volume_content(&format!("d{number}")) == content, "{script}");
+    for subformat in ["monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"] {
+        scripts.push((convert(&format!("-O vmdk -o subformat={subformat}")), DiskFiles::Several));
+    }
+    for program in ["gzip", "xz -0", "zstd", "bzip2"] {
+        scripts.push((convert("-O qcow2") + &format!("; {program} < $disk > packed; mv packed $disk"), DiskFiles::One));
+    }
+    for format in ["qcow2", "vmdk"] {
+        let base = format!("qemu-img convert -f raw -O {format} raw base.{format}");
+        let overlay = format!("qemu-img create -q -f {format} -F {format} -b base.{format} $disk");
+        scripts.push((format!("{base}; {overlay}"), DiskFiles::Several));
+    }
+
+    for (number, (script, files)) in scripts.into_iter().enumerate() {
+        let name = format!("d{number}");
+        let file = format!("{name}.img");
+        shell(cluster.dir(), &format!("disk={file}; {script}"));
+        cluster.import(&file, &format!("--name {name}")).success();
+        assert!(cluster.volume_content(&name) == content, "{script}");
+        cluster.run(&format!("image add {name} {}", cluster.dir().join(&file).display())).success();
+        cluster.assert_each_import_yields(&name, &file, files, &content);
     }
 }
 

@@ -160,7 +160,8 @@ async fn import(client: &ApiClient, vm: &str, volume: &str, path: String, pools:
     let path = upload_if_remote(client, path).await?;
     let format = Some(ImageFormat::Iso);
     let bytes_max = IMPORT_BYTES_MAX_DEFAULT;
-    let request = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes: None, bytes_max };
+    let request =
+        ImportVolume { path, format, changes: Vec::new(), pools, size_bytes: None, bytes_max, streamed_bytes: None };
     let job = client.import_volume(volume, &request).await?;
     match follow(client, job).await?.error {
         None => Ok(()),

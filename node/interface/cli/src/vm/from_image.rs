@@ -1,7 +1,8 @@
 //! `pollux vm create NAME --image FILE`: turns a cloud image into a VM that is ready for login.
 //!
 //! The VM gets one volume from the image and one with the cloud-init data. The daemon does all the work, whether or not
-//! the CLI waits. If a step fails, it deletes what it created.
+//! the CLI waits, unless the CLI has to send [a disk of several files](crate::disk_file). If a step fails, the daemon
+//! deletes what it created.
 
 use std::{
     io::Write as _,
@@ -19,19 +20,20 @@ use pollux_http::client::ApiClient;
 use super::{cloud_init_seed, login_check};
 use crate::{
     CliContext,
+    disk_file::DiskFile,
     exit::{CliError, CliExit},
     output::note,
     pool_selection,
     remote::upload_if_remote,
     suggest,
-    volume::{absolute, follow, image_format},
+    volume::{absolute, follow, image_format, send_and_follow},
 };
 
 /// Options for a VM from an image.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct VmFromImageArgs {
-    /// Disk image on this node (raw, qcow2, VMDK, VHD, OVA), such as a distribution's cloud image. It becomes the first
-    /// volume, with the VM's name.
+    /// Disk image on this node (in a format of `volume import`), such as a distribution's cloud image. It becomes the
+    /// first volume, with the VM's name.
     #[arg(long, value_name = "FILE", groups = ["medium", "system"], conflicts_with_all = ["kernel", "volumes"])]
     image: Option<PathBuf>,
     /// An image of the cluster (`pollux image list`). The VM gets clones of its disks, and the settings of a template.
@@ -87,6 +89,7 @@ impl VmFromImageArgs {
             pools: self.pools.clone(),
             size_bytes: self.disk_size,
             bytes_max: IMPORT_BYTES_MAX_DEFAULT,
+            streamed_bytes: None,
         };
         Ok(Some(VmFromImagePlan { image, seed }))
     }
@@ -155,7 +158,8 @@ impl VmFromImagePlan {
         let seed = self.seed.as_deref().map(write_temp_file).transpose().map_err(|error| {
             CliError::new(CliExit::Internal, format!("cannot write the disk for cloud-init: {error}"))
         })?;
-        let image = NewVmImageSource { path: upload_if_remote(client, self.image.path).await?, ..self.image };
+        let file = Box::pin(DiskFile::prepare(client, self.image.path, self.image.format)).await?;
+        let image = NewVmImageSource { streamed_bytes: file.streamed_bytes(), path: file.path, ..self.image };
         let mut request = ImportVm { vm, image, seed: None };
         if let Some(seed) = &seed {
             request.seed = Some(upload_if_remote(client, absolute(seed.path())?).await?);
@@ -167,7 +171,11 @@ impl VmFromImagePlan {
         };
         // The daemon has opened it.
         drop(seed);
-        wait_for_creation(client, &name, transfer).await
+        if file.streamed.is_none() {
+            return wait_for_creation(client, &name, transfer).await;
+        }
+        Box::pin(send_and_follow(client, transfer, &[file.streamed])).await?;
+        Ok(client.vm(&name).await?)
     }
 }
 

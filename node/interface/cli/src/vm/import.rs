@@ -2,19 +2,22 @@
 
 mod translate;
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use pollux_api::{CreateVm, DiskBus, Firmware, ImportMachine, StreamedDisk, VmPlan, VmView, size::memory_mib};
 use pollux_provision::disk_upload::{image_tool, source_error};
-use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm};
+use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm, needs_other_files};
 use serde::Serialize;
 
 use super::{create::FirmwareKind, from_image::suggest_name, protect::ProtectionKind};
 use crate::{
     CliContext,
     exit::CliError,
-    output::{bytes, list, mib, note, show},
+    output::{bytes, list, mib, note, printable, show},
     pool_selection::select_named_pools,
     volume::send_and_follow,
 };
@@ -281,11 +284,6 @@ pub(crate) async fn needs_uefi(disk: &OpenDisk, windows: bool) -> Result<bool, C
     Ok(sectors.needs_uefi(windows))
 }
 
-/// Descriptions are untrusted, and must not control the terminal.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
-}
-
 fn firmware(uefi: bool, secure_boot: bool) -> &'static str {
     match (uefi, secure_boot) {
         (false, _) => "BIOS",
@@ -310,12 +308,13 @@ fn summary(ImportMachine { vm, uuid, .. }: &ImportMachine, devices: Vec<(&'stati
     list(rows.into_iter().chain(devices))
 }
 
-/// Names the settings of an OVA that `vm create --image` does not give to `vm`.
+/// Names the settings of an OVA or another description that `vm create --image` does not give to `vm`.
 pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
-    if !path.to_ascii_lowercase().ends_with(".ova") {
+    let is_ova = path.to_ascii_lowercase().ends_with(".ova");
+    if !is_ova && !needs_other_files(Path::new(path)) {
         return;
     }
-    // The daemon reports a file that is invalid, and refuses one that is compressed.
+    // The import reports a file that is invalid.
     let Ok(VmSource { vm: ova, is_described: true, .. }) = VmSource::open(image_tool(), path, None).await else {
         return;
     };
@@ -343,8 +342,9 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
     }
 
     if !ignored.is_empty() {
+        let source = if is_ova { "OVA" } else { "description" };
         note(&format!(
-            "--image takes only the disk, and ignores what the OVA asks for: {}. `pollux vm import` keeps that.",
+            "--image takes only the disk, and ignores what the {source} asks for: {}. `pollux vm import` keeps that.",
             ignored.join(", ")
         ));
     }

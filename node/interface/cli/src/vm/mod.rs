@@ -36,7 +36,7 @@ mod why;
 
 pub(crate) use self::{
     create::{FirmwareKind, VmPriorityArg},
-    import::{needs_uefi, note_dropped_settings, printable},
+    import::{needs_uefi, note_dropped_settings},
 };
 
 use std::time::Duration;

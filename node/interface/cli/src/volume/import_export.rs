@@ -17,6 +17,7 @@ use pollux_vm_source::OpenDisk;
 use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
     CliContext,
+    disk_file::DiskFile,
     exit::{CliError, CliExit},
     output::{bytes, show},
     polling::unless_interrupted,
@@ -29,12 +30,12 @@ pub(super) const EXAMPLES: &str = "Examples:
   pollux volume import root --from debian.qcow2 --pool n1:fast --pool n2:fast
   pollux vm create web --volume root --nic br0
 
-The file is on this node; with --cluster it is uploaded from your machine. Formats: raw disk, qcow2, VMDK in one file, \
-VHD of fixed size, and OVA (or another tar archive) with one disk. A raw disk is recognised by its partition table, \
-boot sector or file system; `--format raw` accepts any content. Files are refused if they have backing files, parts in \
-other files or encryption, are reached by symbolic links, are incomplete, or hold a disk larger than --max-size. \
-qemu-img converts the image in a sandbox, as an unprivileged user without network. The result is compared with the \
-image before the volume can be used.
+The file is on this node; with --cluster it is uploaded from your machine. Formats: raw disk, qcow2, VMDK, VHD, VHDX, \
+VDI, QED, Parallels, and OVA (or another tar archive) with one disk; also compressed. A raw disk is recognised by its \
+partition table, boot sector or file system; `--format raw` takes any file as it is. A disk of several files (a split \
+VMDK, an overlay, an OVF) is read by this program, which needs qemu-img and cannot detach. Files are refused if they \
+are encrypted or incomplete, are reached by symbolic links, or hold a disk larger than --max-size. qemu-img converts \
+the image in a sandbox. The result is compared with the image before the volume can be used.
 
 Incremental backups (see `pollux volume export --help`), oldest first:
   pollux volume import data --pool n1:fast \\
@@ -116,19 +117,34 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, CliError> {
 pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
     let pools = pool_selection::select_pools(client, &verb.pools).await?;
-    let path = upload_if_remote(client, absolute(&verb.from)?).await?;
+    let file = Box::pin(DiskFile::prepare(client, absolute(&verb.from)?, verb.format)).await?;
+    if verb.detach && file.streamed.is_some() {
+        let message = format!("{} consists of several files, which this program has to read to the end", file.path);
+        return Err(CliError::usage(message).hint("omit --detach"));
+    }
     let mut changes = Vec::new();
-    for file in &verb.changes {
-        changes.push(upload_if_remote(client, absolute(file)?).await?);
+    for path in &verb.changes {
+        changes.push(upload_if_remote(client, absolute(path)?).await?);
     }
 
-    let bytes_max = verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT);
-    let request = ImportVolume { path, format: verb.format, changes, pools, size_bytes: verb.size, bytes_max };
+    let request = ImportVolume {
+        streamed_bytes: file.streamed_bytes(),
+        path: file.path,
+        format: verb.format,
+        changes,
+        pools,
+        size_bytes: verb.size,
+        bytes_max: verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT),
+    };
     let started = match client.import_volume(&verb.name, &request).await {
         Ok(transfer) => transfer,
         Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),
     };
-    finish(context, started, verb.detach, None).await
+    if file.streamed.is_none() {
+        return finish(context, started, verb.detach, None).await;
+    }
+    let ended = Box::pin(send_and_follow(client, started, &[file.streamed])).await?;
+    show(context.format, &ended, |ended| result_text(ended, None))
 }
 
 pub(super) async fn export(context: &CliContext, verb: ExportVolumeArgs) -> Result<(), CliError> {
@@ -209,7 +225,7 @@ pub(crate) async fn send_and_follow(
     client: &ApiClient,
     job: ImportExportJobView,
     disks: &[Option<OpenDisk>],
-) -> Result<(), CliError> {
+) -> Result<ImportExportJobView, CliError> {
     let interrupted = || {
         CliError::new(CliExit::Interrupted, "interrupted; unless all data had been sent, the import is cancelled")
             .hint("see `pollux events`; a cancelled import leaves nothing behind")

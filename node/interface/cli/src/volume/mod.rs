@@ -57,7 +57,7 @@ pub(crate) enum VolumeSubcommand {
     /// Create a volume with one to three replicas, and wait until they exist.
     #[command(after_help = EXAMPLES)]
     Create(CreateVolumeArgs),
-    /// Import a disk image on this node as a new volume: raw, qcow2, VMDK, VHD or OVA.
+    /// Import a disk image on this node as a new volume: raw, qcow2, VMDK, VHD, VHDX, VDI, OVA and others.
     #[command(after_help = import_export::EXAMPLES)]
     Import(import_export::ImportVolumeArgs),
     /// Export a volume or a snapshot to an image on this node. No VM may be running with it.

@@ -12,8 +12,11 @@ use crate::{
     cluster_view_model::ClusterOverview,
 };
 
-const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud \
-                     image has no password: add it with `pollux image add`, and it gets your SSH key.";
+const IMAGE: &str = "An installer (.iso), or the disk of a machine in one file (.qcow2, .vmdk, .vhdx, .vdi, .ova, \
+                     .raw and others), which may be compressed. A cloud image has no password: add it with `pollux \
+                     image add`, and it gets your SSH key.";
+const IMAGE_EXTENSIONS: &str =
+    ".iso,.qcow2,.qcow,.qed,.vmdk,.vhd,.vhdx,.vdi,.hds,.raw,.img,.ova,.tar,.tgz,.gz,.xz,.zst,.bz2";
 const DISK: &str = "Default: 32 GiB (Windows: 64 GiB), or the size of the image.";
 const CLOUD_INIT: &str = "For cloud-init in a cloud image, which has no password.";
 const ADDRESS: &str = "Such as `192.0.2.20/24,gw=192.0.2.1`. Empty: DHCP.";
@@ -27,7 +30,7 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
         .submit("Create and start")
         .flow("newVm")
         .field("Name", "vm.name", " ", FormInputKind::Name(String::new()))
-        .field_with_hint("Image", IMAGE, "", " --iso ", FormInputKind::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
+        .field_with_hint("Image", IMAGE, "", " --iso ", FormInputKind::File(IMAGE_EXTENSIONS));
     let free = free_volumes(overview);
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInputKind::names(Some("—"), free));
