@@ -135,7 +135,7 @@ pub struct ImportExportJobView {
     /// The file.
     pub path: String,
     /// `preparing`, `copying`, `comparing`, `ended`. A new VM adds `creating` before the end; incremental files add
-    /// `applying` and another `comparing`.
+    /// `applying` and another `comparing`; a compressed file adds `unpacking`.
     pub phase: String,
     /// Bytes read in this phase.
     pub read_bytes: u64,
