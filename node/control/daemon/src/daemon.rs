@@ -25,9 +25,9 @@ use crate::{
     node_backups::NodeBackups,
     peers::rpc_client::{LocalRpcHandler, PeerClient},
     services::{
-        AccessService, BackupService, CaKeyService, ChaosService, ConsoleService, HealingService, HostSecretService,
-        ImageService, LocalGuestService, MonitoringService, NodeService, NotificationService, OperationService,
-        RecycleBinService, SnapshotService, TransferService, UplinkMonitor, VmService, VolumeService,
+        AccessService, BackupService, CaKeyService, ChaosService, ConsoleService, CreationService, HealingService,
+        HostSecretService, ImageService, LocalGuestService, MonitoringService, NodeService, NotificationService,
+        OperationService, RecycleBinService, SnapshotService, TransferService, UplinkMonitor, VmService, VolumeService,
     },
 };
 
@@ -126,23 +126,33 @@ impl Daemon {
             operations: operations.clone(),
         });
 
-        let images = Arc::new(ImageService {
+        let uploads = Arc::new(UploadedImageStore::new(dir.uploads()));
+        let creation = Arc::new(CreationService {
             cluster: cluster.clone(),
             local: local.clone(),
             volumes: volumes.clone(),
             vms: vms.clone(),
             dir: dir.clone(),
+            image_tool: parts.image_tool.clone(),
+            uploads: uploads.clone(),
+        });
+        let images = Arc::new(ImageService {
+            cluster: cluster.clone(),
+            local: local.clone(),
+            volumes: volumes.clone(),
+            vms: vms.clone(),
+            creation: creation.clone(),
         });
         let transfers = Arc::new(TransferService {
             cluster: cluster.clone(),
             local: local.clone(),
             volumes: volumes.clone(),
             vms: vms.clone(),
+            creation,
             images: images.clone(),
-            dir: dir.clone(),
             image_tool: parts.image_tool,
             jobs: Arc::default(),
-            uploads: Arc::new(UploadedImageStore::new(dir.uploads())),
+            uploads,
             content_streams: Arc::default(),
         });
         let snapshots = Arc::new(SnapshotService {

@@ -8,4 +8,4 @@ mod uploads;
 pub(crate) use active_fault_slot::{ActiveFaultSlot, LocalInjectedFault};
 pub(crate) use content_streams::{ContentStream, ContentStreams};
 pub(crate) use progress::{ImportExportJobs, ReplicaVerifyJobs, TransferProgress};
-pub(crate) use uploads::{UploadedImageStore, display_paths};
+pub(crate) use uploads::{UnpackedFiles, UploadedImageStore, display_paths, finish_with_uploads};

@@ -21,6 +21,7 @@ mod backups;
 mod chaos;
 mod cluster_handle;
 mod cluster_log;
+mod creation;
 mod daemon;
 mod deletion;
 mod error;

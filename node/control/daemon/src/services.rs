@@ -8,8 +8,9 @@
 //!   notifications   --> monitoring, host secrets
 //!   monitoring      --> volumes, local guests, healing
 //!   access          --> CA key, host secrets
-//!   transfers       --> images, VMs, volumes
-//!   images, backups, recycle bin, nodes
+//!   transfers       --> images, creation, VMs, volumes
+//!   images          --> creation, VMs, volumes
+//!   creation, backups, recycle bin, nodes
 //!                   --> VMs, volumes
 //!   snapshots       --> VMs
 //!   VMs             --> operations, volumes, healing
@@ -122,14 +123,24 @@ pub(crate) struct VmService {
     pub(crate) operations: Arc<OperationService>,
 }
 
-/// Images, and the VMs and volumes that are cloned from them.
-#[derive(Clone)]
-pub(crate) struct ImageService {
+/// Creates volumes with content, and VMs from them.
+pub(crate) struct CreationService {
     pub(crate) cluster: Arc<ClusterHandle>,
     pub(crate) local: Arc<LocalRuntime>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) vms: Arc<VmService>,
     pub(crate) dir: StateDir,
+    pub(crate) image_tool: QemuImg,
+    pub(crate) uploads: Arc<UploadedImageStore>,
+}
+
+/// Images, and the VMs and volumes that are cloned from them.
+pub(crate) struct ImageService {
+    pub(crate) cluster: Arc<ClusterHandle>,
+    pub(crate) local: Arc<LocalRuntime>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) vms: Arc<VmService>,
+    pub(crate) creation: Arc<CreationService>,
 }
 
 /// Imports, exports and uploads.
@@ -139,8 +150,8 @@ pub(crate) struct TransferService {
     pub(crate) local: Arc<LocalRuntime>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) vms: Arc<VmService>,
+    pub(crate) creation: Arc<CreationService>,
     pub(crate) images: Arc<ImageService>,
-    pub(crate) dir: StateDir,
     pub(crate) image_tool: QemuImg,
     pub(crate) jobs: Arc<ImportExportJobs>,
     pub(crate) uploads: Arc<UploadedImageStore>,

@@ -1,7 +1,7 @@
 //! API handlers for images (ADR 0059).
 
-mod cloning;
 mod new_vm;
+mod new_volume;
 
 use pollux_api::{AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, UserRole};
 use pollux_cloud_init::cidata;

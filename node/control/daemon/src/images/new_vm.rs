@@ -1,9 +1,6 @@
-//! Creates a VM from an image: clones of its volumes, a cloud-init disk, then the VM.
+//! The request for a VM from an image: clones of its volumes, and a cloud-init disk.
 
-use pollux_api::{
-    ApiError, CloudInit, CreateVm, Firmware, INSTALL_DISK_BYTES_DEFAULT, VmFromImage, VmPlan, VmView,
-    WINDOWS_DISK_BYTES_DEFAULT,
-};
+use pollux_api::{ApiError, CloudInit, CreateVm, Firmware, VmFromImage, VmPlan, VmView};
 use pollux_cloud_init::{
     cidata::DISK_BYTES,
     seed::{CloudInitSeed, check_hostname, normalize_user_data},
@@ -11,51 +8,33 @@ use pollux_cloud_init::{
 };
 use pollux_state::{ClusterState, id::PoolId, image::Image, vm::DiskRole};
 
-use super::{cloning::NewVolume, find_image, view};
+use super::{find_image, view};
 use crate::{
+    creation::{CreationJob, DiskSource, NewVm, NewVolume, PlannedVm},
     services::ImageService,
     storage::{
-        find_pool_ids, find_volume, pools,
-        transfers::vm_from_image::{InitialFirmware, check_name_free, disk_name, seed_name},
+        find_pool_ids,
+        volume_names::{check_name_free, disk_name, seed_name},
     },
-    vms::{create_vm::ValidatedNewVm, device_resolution::parse_mac, revisions_and_dry_runs::plan},
+    vms::{device_resolution::parse_mac, revisions_and_dry_runs::plan},
 };
-
-/// A VM that the cluster would accept, with the volumes to create first.
-struct PlannedVm {
-    vm: CreateVm,
-    volumes: Vec<NewVolume>,
-    /// The volume for cloud-init, and its content.
-    seed: Option<(String, Vec<u8>)>,
-    validated: ValidatedNewVm,
-}
 
 impl ImageService {
     pub(crate) async fn preview_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmPlan, ApiError> {
         let state = self.cluster.current_state().await;
-        let PlannedVm { vm, validated, .. } = self.plan_from_image(&state, image, request).await?;
+        let PlannedVm { new, validated } = self.plan_from_image(&state, image, request).await?;
         let waits_for = self.vms.missing_prerequisites(&validated).await?.unwrap_or_default();
-        Ok(VmPlan { revision: None, waits_for, ..plan(&state, &validated.result, &vm.name)? })
+        Ok(VmPlan { revision: None, waits_for, ..plan(&state, &validated.result, &new.request.name)? })
     }
 
-    /// Clones the image's volumes, writes the cloud-init disk (`seed`) if there is one, and creates the VM.
+    /// Clones the image's volumes, writes the cloud-init disk if there is one, and creates the VM.
     pub(crate) async fn create_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmView, ApiError> {
-        let name = request.vm.name.clone();
-        let PlannedVm { vm, volumes, seed, validated } =
-            self.plan_from_image(&*self.cluster.current_state().await, image, request).await?;
-        self.vms.check_new_vm_startable(&validated).await?;
-        // The work goes on if the client leaves, and a failure deletes the volumes that it created.
-        self.with_journal(&name, move |service, journal| {
-            Box::pin(async move {
-                service.create_volumes(&volumes, journal).await?;
-                if let Some((volume, content)) = seed {
-                    let volume = find_volume(&service.cluster.applied(), &volume)?.id;
-                    service.volumes.write_small_volume(volume, content).await?;
-                }
-                service.vms.finish_vm_creation(vm, InitialFirmware::default(), &validated.nvram, journal).await
-            })
-        })
-        .await
+        let plan = self.plan_from_image(&*self.cluster.current_state().await, image, request).await?;
+        self.vms.check_new_vm_startable(&plan.validated).await?;
+
+        let creation = self.creation.clone();
+        let creating = async move { creation.create_vm(plan, CreationJob::default()).await };
+        self.creation.run_detached(Box::pin(creating)).await
     }
 
     /// Works out the settings and volumes of a VM from an image, and validates them without creating anything.
@@ -66,8 +45,7 @@ impl ImageService {
         request: VmFromImage,
     ) -> Result<PlannedVm, ApiError> {
         let image = find_image(state, name)?;
-        // A template's own settings are lowered to a quota's caps, but the user's are not.
-        let CreateVm { limits, priority, .. } = request.vm;
+        let CreateVm { limits: asked_limits, priority: asked_priority, .. } = request.vm;
         let mut vm = request.vm.with_image(&view(state, name, image));
         check_name_free(state, &vm.name)?;
         // This chooses a host if the request names none. The default pools depend on it.
@@ -75,25 +53,16 @@ impl ImageService {
         let pools = find_pool_ids(state, &self.volumes.pools_or_default(&request.pools, vm.node.as_deref()).await?)?;
 
         let (mut disks, others) = image_volumes(state, image, &mut vm, request.disk_bytes, &pools)?;
-        let mut seed = None;
         if let Some(settings) = request.cloud_init {
             self.cluster.reject_on_witness("write a cloud-init disk")?;
             let name = seed_name(state, &vm.name)?;
             let content = self.build_seed(&mut vm, settings)?;
-            disks.push(NewVolume { of: None, name: name.clone(), size: DISK_BYTES as u64, pools: pools.clone() });
-            seed = Some((name, content));
+            disks.push(NewVolume::new(name, DISK_BYTES as u64, pools, DiskSource::Seed(content)));
         }
         // The image's disks come first, because the VM boots from its first volume.
         vm.volumes.splice(..0, disks.iter().map(|disk| disk.name.clone()));
-        let volumes = [disks, others].concat();
-
-        let commands: Vec<_> = volumes.iter().map(NewVolume::create_empty).collect();
-        let with_volumes = self.cluster.dry_run(state, &commands)?;
-        let validated = Box::pin(self.vms.validate_new_vm(&with_volumes, vm.clone())).await?;
-        validated.check_caps(limits, priority)?;
-        let largest = volumes.iter().map(|volume| volume.size).max().unwrap_or_default();
-        pools::check_size(&self.volumes, &pools, largest).await?;
-        Ok(PlannedVm { vm, volumes, seed, validated })
+        let volumes = disks.into_iter().chain(others).collect();
+        Box::pin(self.creation.plan_vm(state, NewVm { asked_limits, asked_priority, ..NewVm::new(vm, volumes) })).await
     }
 
     /// Also gives the VM's NICs their MAC addresses, by which the network configuration names them.
@@ -155,10 +124,7 @@ fn image_volumes(
                 disks.push(clone(disk.volume, disk_name(&vm.name, disks.len()), size)?);
             }
             DiskRole::Iso(_) => {
-                // An installer needs an empty disk to install to.
-                let default = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
-                let size = disk_bytes.unwrap_or(default);
-                disks.push(NewVolume { of: None, name: vm.name.clone(), size, pools: pools.to_vec() });
+                disks.push(NewVolume::for_installer(vm, disk_bytes, pools.to_vec()));
 
                 let name = format!("{}-iso", vm.name);
                 others.push(clone(disk.volume, name.clone(), None)?);

@@ -1,11 +1,12 @@
-//! Files uploaded for import. They are stored in the node's state directory, and never fill it, because the Raft log
-//! lives there too.
+//! Files uploaded or unpacked for import. They are stored in the node's state directory, and never fill it, because the
+//! Raft log lives there too.
 
 use std::{
     collections::HashMap,
     fs::{self, File},
     io,
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,6 +16,7 @@ use futures::{StreamExt, stream::BoxStream};
 use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, ReserveUploadRequest, UPLOAD_PREFIX, UploadedFileView};
 use pollux_http::shared_limit::{Share, SharedLimit};
+use pollux_image::UnpackSpace;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
 use tokio::{
@@ -60,6 +62,49 @@ pub(crate) struct UploadedImageStore {
     space: SharedLimit,
 }
 
+/// The unpacked files of one import. Their space counts like that of uploads until this is dropped, which blocks.
+#[derive(Debug)]
+pub(crate) struct UnpackedFiles {
+    store: Arc<UploadedImageStore>,
+    /// The last descriptor of a file frees its blocks. Keeping one decides on which thread that happens.
+    files: Vec<File>,
+    shares: Vec<Share>,
+    /// The part of the newest share that is not written yet.
+    unused_bytes: u64,
+}
+
+impl UnpackedFiles {
+    pub(crate) fn new(store: Arc<UploadedImageStore>) -> Self {
+        Self { store, files: Vec::new(), shares: Vec::new(), unused_bytes: 0 }
+    }
+}
+
+impl UnpackSpace for UnpackedFiles {
+    fn directory(&self) -> PathBuf {
+        self.store.dir.clone()
+    }
+
+    fn create_file(&mut self) -> io::Result<File> {
+        fs::create_dir_all(&self.store.dir)?;
+        let file = tempfile::tempfile_in(&self.store.dir)?;
+        self.files.push(file.try_clone()?);
+        Ok(file)
+    }
+
+    /// The size is unknown until the end, so space is claimed in steps, with a sync before each.
+    fn reserve(&mut self, file: &File, bytes: u64) -> io::Result<()> {
+        while self.unused_bytes < bytes {
+            file.sync_data()?;
+            let capacity = self.store.capacity(self.store.free_bytes()?);
+            let share = self.store.space.take(UNSYNCED_BYTES_MAX, capacity).map_err(|_| io::ErrorKind::StorageFull)?;
+            self.shares.push(share);
+            self.unused_bytes += UNSYNCED_BYTES_MAX;
+        }
+        self.unused_bytes -= bytes;
+        Ok(())
+    }
+}
+
 impl UploadedImageFile {
     fn file(&self) -> PathBuf {
         self.dir.path().join(&self.name)
@@ -77,6 +122,21 @@ async fn delete(uploads: Vec<UploadedImageFile>) {
         // Nothing could be done about a failure.
         let _ = tokio::task::spawn_blocking(move || drop(uploads)).await;
     }
+}
+
+/// Deletes the uploads of an import that has ended with `result`.
+pub(crate) async fn finish_with_uploads<T>(
+    uploads: Vec<UploadedImageFile>,
+    mut result: Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    if let Err(error) = &mut result {
+        // The user knows an upload by its name, not by its temporary path.
+        for upload in &uploads {
+            error.message = error.message.replace(&*upload.file().to_string_lossy(), &upload.name);
+        }
+    }
+    delete(uploads).await;
+    result
 }
 
 fn upload_id(path: &str) -> Option<&str> {
@@ -147,7 +207,7 @@ impl UploadedImageStore {
         // Each upload has its own directory, so it can keep its name. An early return deletes it, and frees slot and
         // space.
         let dir = created.map_err(store_error)?;
-        let space = self.reserve_space(&dir, &name, size_bytes)?;
+        let space = self.reserve_space(&name, size_bytes)?;
 
         let upload = UploadedImageFile {
             dir,
@@ -166,13 +226,21 @@ impl UploadedImageStore {
         Ok(view)
     }
 
-    /// Claims space for an upload. `RESERVE_BYTES` must stay free, because the Raft log is on the same file system.
-    fn reserve_space(&self, dir: &TempDir, name: &str, size_bytes: u64) -> Result<Share, ApiError> {
-        let stats = statvfs(dir.path()).map_err(store_error)?;
-        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-        // Pending uploads are allocated already, so `free` does not include their share of the capacity.
-        let capacity = free.saturating_sub(RESERVE_BYTES) + self.space.in_use();
-        self.space.take(size_bytes, capacity).map_err(|exhausted| {
+    fn free_bytes(&self) -> io::Result<u64> {
+        let stats = statvfs(&self.dir)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
+    /// The space for all files. `RESERVE_BYTES` must stay free, because the Raft log is on the same file system.
+    fn capacity(&self, free_bytes: u64) -> u64 {
+        // The shares in use are allocated already, so `free_bytes` does not include them.
+        free_bytes.saturating_sub(RESERVE_BYTES) + self.space.in_use()
+    }
+
+    /// Claims space for an upload.
+    fn reserve_space(&self, name: &str, size_bytes: u64) -> Result<Share, ApiError> {
+        let free = self.free_bytes().map_err(store_error)?;
+        self.space.take(size_bytes, self.capacity(free)).map_err(|exhausted| {
             let [size, free, reserve] = [size_bytes, free, RESERVE_BYTES].map(|bytes| ByteSize(bytes).display().iec());
             let reason = format!(
                 "{name} needs {size}, but this node has {free} free in {}, of which {reserve} is reserved",
@@ -246,14 +314,10 @@ impl UploadedImageStore {
         paths: Vec<String>,
         result: Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let Err(mut refusal) = result else { return result };
-        let uploads = self.take(&paths);
-        // The user knows an upload by its name, not by its temporary path.
-        for upload in &uploads {
-            refusal.message = refusal.message.replace(&*upload.file().to_string_lossy(), &upload.name);
+        if result.is_ok() {
+            return result;
         }
-        delete(uploads).await;
-        Err(refusal)
+        finish_with_uploads(self.take(&paths), result).await
     }
 
     /// Deletes expired uploads. Never returns.
@@ -294,5 +358,22 @@ mod tests {
         assert_eq!(fs::read(uploads.file_of(&format!("{path}/../../node.json")).unwrap().unwrap()).unwrap(), b"disc");
         drop(uploads.take(&[path]));
         assert_eq!(fs::read_dir(dir.path().join("uploads")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn unpacked_files_count_against_the_space_for_uploads() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(UploadedImageStore::new(dir.path().join("uploads")));
+        let mut unpacked = UnpackedFiles::new(store.clone());
+        let file = unpacked.create_file().unwrap();
+
+        unpacked.reserve(&file, 1).unwrap();
+        unpacked.reserve(&file, UNSYNCED_BYTES_MAX - 1).unwrap();
+        assert_eq!(store.space.in_use(), UNSYNCED_BYTES_MAX);
+        unpacked.reserve(&file, 1).unwrap();
+        assert_eq!(store.space.in_use(), 2 * UNSYNCED_BYTES_MAX);
+
+        drop(unpacked);
+        assert_eq!(store.space.in_use(), 0);
     }
 }

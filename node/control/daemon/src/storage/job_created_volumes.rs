@@ -1,17 +1,68 @@
-//! Helpers for volumes created as part of a larger job, such as an import or clone: wait for their replicas, and delete
-//! them if the job fails.
+//! Helpers for volumes created as part of a larger job, such as an import or clone: create them under a journal, wait
+//! for their replicas, and delete them if the job fails.
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_api::ErrorKind;
-use pollux_state::{ClusterState, id::VolumeId, volume::Volume};
+use pollux_api::{ApiError, ErrorCode, ErrorKind};
+use pollux_state::{ApplyOutcome, ClusterState, Command, id::VolumeId, volume::Volume};
 
-use crate::{cluster_handle::ClusterHandle, deletion::Deletion};
+use super::vm_creation_journal::VmCreationJournal;
+use crate::{cluster_handle::ClusterHandle, deletion::Deletion, services::VolumeService};
 
+/// Time for the creation of replicas, in milliseconds.
+const CREATE_TIMEOUT_MS: u64 = 60_000;
 /// Attempts to delete such a volume.
 const DELETE_ATTEMPTS: u32 = 10;
 /// Pause between them, in milliseconds.
 const RETRY_MS: u64 = 200;
+
+impl VolumeService {
+    /// Creates a volume, recording it in `journal` first.
+    pub(crate) async fn new_volume(
+        &self,
+        create: Command,
+        journal: &mut VmCreationJournal,
+    ) -> Result<VolumeId, ApiError> {
+        let proposal = self.cluster.proposal(create);
+        // The journal is written first, so that the next daemon can delete the volume after a crash. The proposal's
+        // time tells it from another volume of that name.
+        if let Command::CreateVolume { name, .. }
+        | Command::Image(pollux_state::ImageCommand::CloneImage { name, .. })
+        | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
+        {
+            journal.add(name, proposal.at).await?;
+        }
+
+        let (outcome, _) = self.cluster.submit(proposal, None).await?;
+        let ApplyOutcome::VolumeCreated(volume) = outcome else {
+            return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
+        };
+        Ok(volume)
+    }
+}
+
+/// Waits until all replicas of a new volume exist. Fails if one cannot be created: an import is too slow to gamble on
+/// that.
+pub(crate) async fn wait_for_replicas(cluster: &ClusterHandle, volume: VolumeId) -> Result<(), ApiError> {
+    let state = wait_created(cluster, &[volume], CREATE_TIMEOUT_MS).await;
+    let Some(volume) = state.volumes.get(&volume) else {
+        let message = "another user deleted the volume in the meantime";
+        return Err(ApiError::new(ErrorCode::ConcurrentModification, message));
+    };
+
+    let failure = volume.replicas.values().find_map(|replica| Some((replica.pool, replica.failed.as_ref()?)));
+    if let Some((pool, reason)) = failure {
+        let pool = state.pool_location(pool);
+        let message = format!("its replica in {pool} cannot be created: {reason}");
+        return Err(ApiError::new(ErrorCode::StorageFailed, message).volume(&volume.name).pool(pool));
+    }
+    if volume.pending_replicas().next().is_some() {
+        let reason = format!("its replicas were not created within {} s", CREATE_TIMEOUT_MS / 1000);
+        let hint = "check with `pollux node list` that their nodes are alive";
+        return Err(ApiError::new(ErrorCode::Timeout, reason).volume(&volume.name).hint(hint));
+    }
+    Ok(())
+}
 
 /// Waits up to `ms_max` milliseconds until all replicas exist or one has failed. Returns the state at that point.
 pub(crate) async fn wait_created(cluster: &ClusterHandle, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {

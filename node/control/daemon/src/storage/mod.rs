@@ -4,6 +4,7 @@
 //! ([`pools`]), and replica status from the node that uses the volume.
 
 mod abandon_lost_data;
+mod default_pools;
 mod guest_resize_notification;
 mod job_created_volumes;
 mod live_status;
@@ -18,6 +19,7 @@ mod scrub_results;
 pub(crate) mod transfers;
 mod verify;
 pub(crate) mod views;
+pub(crate) mod volume_names;
 mod volume_settings;
 
 use std::{
@@ -44,7 +46,7 @@ use crate::{
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
-pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_created};
+pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_created, wait_for_replicas};
 pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;

@@ -10,7 +10,7 @@ use pollux_state::{
     volume::Volume,
 };
 
-use super::{discard_volumes, transfers::vm_from_image::check_volume_name_length};
+use super::{discard_volumes, volume_names::check_volume_name_length};
 use crate::{cluster_handle::DownNodes, services::VolumeService};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.

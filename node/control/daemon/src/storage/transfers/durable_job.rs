@@ -61,6 +61,18 @@ struct JobStart {
     request: String,
 }
 
+impl TransferRequest {
+    /// True if the client sends the content of its disks.
+    fn is_streamed(&self) -> bool {
+        match self {
+            Self::Import(_, request) => request.streamed_bytes.is_some(),
+            Self::VmFromImage(request) => request.image.streamed_bytes.is_some(),
+            Self::StreamedVm(_) | Self::StreamedImage(_) => true,
+            Self::Export(..) | Self::VmFromIso(_) => false,
+        }
+    }
+}
+
 impl JobRecord {
     fn of(job: &NodeJob) -> Option<Self> {
         serde_json::from_str(&job.request).ok()
@@ -78,12 +90,14 @@ impl JobRecord {
                 (TransferKind::Import, &request.vm.name, true, request.discs.join(", "))
             }
             TransferRequest::StreamedVm(request) => {
-                (TransferKind::Import, &request.vm.name, true, sanitize(&request.source))
+                (TransferKind::Import, &request.vm.name, true, request.source.clone())
             }
             TransferRequest::StreamedImage(request) => {
-                (TransferKind::Import, &request.image.name, false, sanitize(&request.source))
+                (TransferKind::Import, &request.image.name, false, request.source.clone())
             }
         };
+        // The name of a streamed disk is any text of the client's. A path has been checked.
+        let path = if self.request.is_streamed() { sanitize(&path) } else { path };
         ImportExportJobView {
             id: self.number,
             user: self.user.as_ref().map(|user| user.name.clone()),
@@ -266,6 +280,11 @@ impl TransferService {
         let reporter = self.jobs.adopt(record.view());
         let restart = async {
             self.record_restart(id, &job).await?;
+            // The client's stream ended with the previous daemon.
+            if record.request.is_streamed() {
+                let message = "the daemon restarted during the import";
+                return Err(ApiError::new(ErrorCode::UploadIncomplete, message).hint("import it again"));
+            }
             // The interrupted export may have left a `.partial` file, which would block the new one.
             if let TransferRequest::Export(_, ExportVolume { path, .. }) = record.request.clone() {
                 blocking(move || export_file::remove_partial(path.as_ref())).await?;

@@ -1,16 +1,12 @@
 //! Imports and exports. Each is a task of this daemon: it continues without a client, and the next daemon runs
 //! it again if this one exits first.
 //!
-//! A failure removes the volume of the import, or the file of the export. The creation of a VM from an image
-//! ([`vm_from_image`]) is an import, too.
+//! A failure removes the file of the export. The imports themselves are in [`crate::creation`].
 
 pub(crate) mod durable_job;
 mod export;
 mod export_file;
-pub(crate) mod import;
 pub(crate) mod vm_creation_journal;
-pub(crate) mod vm_from_image;
-mod vm_from_iso;
 
 use std::time::Duration;
 
@@ -30,8 +26,6 @@ const PROGRESS_INTERVAL_MS: u64 = 200;
 
 /// The phase of the full copy.
 pub(crate) const COPYING: &str = "copying";
-/// The phase that applies incremental files.
-const APPLYING: &str = "applying";
 
 impl TransferService {
     pub(crate) async fn begin_upload(&self, request: ReserveUploadRequest) -> Result<UploadedFileView, ApiError> {
@@ -59,7 +53,7 @@ impl TransferService {
     }
 }
 
-fn absolute(path: &str) -> Result<&str, ApiError> {
+pub(crate) fn absolute(path: &str) -> Result<&str, ApiError> {
     if path.starts_with('/') && !path.chars().any(char::is_control) {
         return Ok(path);
     }

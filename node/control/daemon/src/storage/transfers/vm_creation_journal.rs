@@ -51,7 +51,7 @@ impl VmCreationJournal {
     }
 
     /// Records a volume that is about to be proposed.
-    pub(super) async fn add(&mut self, volume: &str, proposed: UnixMs) -> Result<(), ApiError> {
+    pub(in crate::storage) async fn add(&mut self, volume: &str, proposed: UnixMs) -> Result<(), ApiError> {
         self.pending.volumes.insert(volume.to_owned(), proposed);
         let path = self.path.clone();
         let pending = self.pending.clone();
@@ -62,11 +62,11 @@ impl VmCreationJournal {
     }
 
     /// Ends the journal with the result of its job. A failure deletes the created volumes, unless attached to a VM.
-    pub(crate) async fn close(self, cluster: &ClusterHandle, result: Result<(), ApiError>) -> Result<(), ApiError> {
-        let is_done = match &result {
-            Ok(()) => true,
+    pub(crate) async fn close<T>(self, cluster: &ClusterHandle, result: Result<T, ApiError>) -> Result<T, ApiError> {
+        let is_done = match result.as_ref().err() {
+            None => true,
             // After an unknown outcome a volume may still appear, so the next daemon checks again.
-            Err(error) => {
+            Some(error) => {
                 let all_deleted = self.delete(cluster, |_| true).await;
                 all_deleted && error.kind != ErrorKind::Unknown
             }
@@ -94,7 +94,7 @@ impl VmCreationJournal {
     }
 
     /// The volumes that were created so far.
-    pub(super) fn volumes(&self, state: &pollux_state::ClusterState) -> Vec<VolumeId> {
+    pub(crate) fn volumes(&self, state: &pollux_state::ClusterState) -> Vec<VolumeId> {
         let named = self.pending.volumes.keys().filter_map(|name| state.volume_named(name));
         named.filter(|volume| self.covers(volume)).map(|volume| volume.id).collect()
     }

@@ -1,24 +1,30 @@
-//! Creates a VM from installer ISOs: the ISOs, an empty disk, then the VM, like
-//! [one from an image](super::vm_from_image).
+//! The request for a VM with installer ISOs and an empty disk.
 
 use pollux_api::{
-    ApiError, CreateVm, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportExportJobView,
-    ImportVolume, InstallVm, WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+    ApiError, CreateVm, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportExportJobView, ImportVolume, InstallVm,
+    WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
 };
 use pollux_state::{
-    ClusterState, Command,
+    ClusterState,
+    id::PoolId,
     limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
 };
 
-use super::{
-    durable_job::PendingJob,
-    vm_from_image::{NewVmVolumePlan, check_name_free},
-};
+use super::{DiskSource, NewVm, NewVolume, file_requests::whole_file};
 use crate::{
-    api_errors::refusal_error,
     services::TransferService,
-    storage::{find_pool_ids, find_volume, pools},
+    storage::{find_pool_ids, find_volume, transfers::durable_job::PendingJob, volume_names::check_name_free},
 };
+
+impl NewVolume {
+    /// The empty disk that an installer fills.
+    pub(crate) fn for_installer(vm: &CreateVm, disk_bytes: Option<u64>, pools: Vec<PoolId>) -> Self {
+        let default_size = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
+        let size = disk_bytes.unwrap_or(default_size);
+        let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
+        Self::new(vm.name.clone(), size, pools, DiskSource::Blank)
+    }
+}
 
 /// An ISO is given either as a path or as the name of a volume.
 fn is_file(iso: &str) -> bool {
@@ -27,7 +33,7 @@ fn is_file(iso: &str) -> bool {
 
 impl TransferService {
     /// Starts a job that imports the ISO files, creates an empty disk unless the VM has a volume, and creates the VM.
-    pub(super) async fn create_with_installer(
+    pub(crate) async fn create_with_installer(
         &self,
         request: InstallVm,
         job: PendingJob,
@@ -50,9 +56,10 @@ impl TransferService {
             self.volumes.default_pools(&vm).await?
         };
 
-        let mut parts = NewVmVolumePlan::default();
+        let mut empty_disk = None;
         if vm.volumes.is_empty() {
-            parts.empty = Some(self.empty_boot_disk(&state, &vm, disk_bytes, &pool_names).await?);
+            check_name_free(&state, &vm.name)?;
+            empty_disk = Some(NewVolume::for_installer(&vm, disk_bytes, find_pool_ids(&state, &pool_names)?));
             vm.volumes.push(vm.name.clone());
         } else if disk_bytes.is_some() {
             return Err(ApiError::invalid("the VM already has a volume, so no empty one is created")
@@ -60,6 +67,7 @@ impl TransferService {
                 .hint("omit either the volume or the disk size"));
         }
 
+        let mut volumes = Vec::new();
         let mut names = Vec::new();
         for iso in &isos {
             // It names an existing volume, which needs no import.
@@ -68,41 +76,16 @@ impl TransferService {
                 continue;
             }
             let name = free_iso_name(&state, iso, &vm.name, &names);
-            let import = ImportVolume {
-                path: iso.clone(),
-                format: Some(ImageFormat::Iso),
-                changes: Vec::new(),
-                pools: pool_names.clone(),
-                size_bytes: None,
-                bytes_max: IMPORT_BYTES_MAX_DEFAULT,
-            };
-            parts.images.push(self.prepare_import(&state, &name, &import).await?);
+            let file = ImportVolume { format: Some(ImageFormat::Iso), ..whole_file(iso.clone(), &pool_names) };
+            volumes.push(self.imported_volume(&state, &name, file).await?);
             names.push(name);
         }
         // The installer's ISOs take the first drives.
         vm.discs.splice(..0, names);
+        volumes.extend(empty_disk);
 
-        Box::pin(self.start_vm_creation(&state, vm, parts, job)).await
-    }
-
-    /// Validates the disk that the installer will fill. Returns the command that creates it.
-    async fn empty_boot_disk(
-        &self,
-        state: &ClusterState,
-        vm: &CreateVm,
-        disk_bytes: Option<u64>,
-        pool_names: &[String],
-    ) -> Result<Command, ApiError> {
-        check_name_free(state, &vm.name)?;
-
-        let default_size = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
-        let size = disk_bytes.unwrap_or(default_size);
-        let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
-        pollux_state::validation::check_size(size).map_err(|refusal| refusal_error(&refusal))?;
-
-        let pools = find_pool_ids(state, pool_names)?;
-        pools::check_size(&self.volumes, &pools, size).await?;
-        Ok(Command::CreateVolume { name: vm.name.clone(), size, pools })
+        let plan = self.creation.plan_vm(&state, NewVm::new(vm, volumes)).await?;
+        Box::pin(self.launch_vm(job, plan)).await
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode, VolumeFromImage, VolumeView};
-use pollux_http::caller::inherit_caller;
+use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
 use pollux_pools::{HeldIdleVolume, VolumeHoldError};
 use pollux_state::{
     ClusterState, Command, ImageCommand,
@@ -13,32 +12,20 @@ use pollux_state::{
 };
 use tokio::time::Instant;
 
-use super::find_image;
+use super::{DiskSource, NewVolume};
 use crate::{
     api_errors::{hold_error, refusal_error},
-    services::ImageService,
+    services::CreationService,
     snapshots::wait_settled,
-    storage::{
-        find_pool_ids, pools,
-        transfers::{convert_error, import::wait_for_replicas, vm_creation_journal::VmCreationJournal},
-    },
+    storage::{transfers::convert_error, vm_creation_journal::VmCreationJournal},
 };
 
 /// Interval between attempts to hold an image that somebody else is copying.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A volume to create: a clone, or an empty one.
-#[derive(Debug, Clone)]
-pub(super) struct NewVolume {
-    pub(super) of: Option<VolumeId>,
-    pub(super) name: String,
-    pub(super) size: u64,
-    pub(super) pools: Vec<PoolId>,
-}
-
 impl NewVolume {
     /// A clone of the image's volume `of`, by default of its size.
-    pub(super) fn clone_of(
+    pub(crate) fn clone_of(
         state: &ClusterState,
         of: VolumeId,
         name: String,
@@ -52,89 +39,31 @@ impl NewVolume {
                 "the disk in the image has {least} bytes, more than the {size} that were given"
             )));
         }
-        Ok(Self { of: Some(of), name, size, pools })
-    }
-
-    /// The command that creates it empty, which also stands for a clone in a dry run.
-    pub(super) fn create_empty(&self) -> Command {
-        Command::CreateVolume { name: self.name.clone(), size: self.size, pools: self.pools.clone() }
+        Ok(Self::new(name, size, pools, DiskSource::Image(of)))
     }
 }
 
-impl ImageService {
-    pub(crate) async fn create_volume_from_image(
+impl CreationService {
+    /// Creates `volume` as a clone of the image's volume `of`. Its replicas do not exist yet.
+    pub(super) async fn begin_clone(
         &self,
-        image: &str,
-        request: VolumeFromImage,
-    ) -> Result<VolumeView, ApiError> {
-        let state = self.cluster.current_state().await;
-        // Only a template can have several volumes, and one new volume cannot stand for them.
-        let [disk] = &find_image(&state, image)?.volumes[..] else {
-            let hint = format!("create a VM from it: `pollux vm create NAME --from {image}`");
-            return Err(ApiError::invalid(format!("image {image} has several volumes")).hint(hint));
-        };
-
-        let pools = if request.pools.is_empty() {
-            default_pools(&state, disk.volume)
-        } else {
-            find_pool_ids(&state, &request.pools)?
-        };
-        let volume = NewVolume::clone_of(&state, disk.volume, request.name.clone(), request.size_bytes, pools)?;
-        self.cluster.dry_run(&state, [&volume.create_empty()])?;
-        pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
-
-        self.with_journal(&request.name, move |service, journal| {
-            Box::pin(async move { service.create_volumes(&[volume], journal).await })
-        })
-        .await?;
-        self.volumes.volume(&request.name).await
-    }
-
-    /// Runs `work` to its end even if the client leaves. If it fails, the volumes that it created are deleted.
-    pub(super) async fn with_journal<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl for<'a> FnOnce(
-            &'a Self,
-            &'a mut VmCreationJournal,
-        ) -> futures::future::BoxFuture<'a, Result<T, ApiError>>
-        + Send
-        + 'static,
-    ) -> Result<T, ApiError> {
-        let service = self.clone();
-        let mut journal = VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), name);
-        let running = inherit_caller(async move {
-            let result = work(&service, &mut journal).await;
-            let outcome = result.as_ref().map(drop).map_err(ApiError::clone);
-            journal.close(&service.cluster, outcome).await?;
-            result
-        });
-        let result = self.local.require_volumes()?.run_detached(running).await;
-        result.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").hint("see `pollux volume list`")))
-    }
-
-    /// Creates volumes, and waits until their replicas exist.
-    pub(super) async fn create_volumes(
-        &self,
-        volumes: &[NewVolume],
+        of: VolumeId,
+        volume: &NewVolume,
         journal: &mut VmCreationJournal,
-    ) -> Result<(), ApiError> {
-        let mut created = Vec::new();
-        for volume in volumes {
-            let NewVolume { name, size, pools, .. } = volume.clone();
-            let mut command = volume.create_empty();
-            if let Some(of) = volume.of {
-                // A clone is made within one pool, so each pool first needs its own copy of the image.
-                for pool in &pools {
-                    Box::pin(self.cache_image(of, *pool, journal)).await?;
-                }
-                command = ImageCommand::CloneImage { of, name, size, pools }.into();
-            }
-            created.push(self.volumes.new_volume(command, journal).await?);
+    ) -> Result<VolumeId, ApiError> {
+        // A clone is made within one pool, so each pool first needs its own copy of the image.
+        for pool in &volume.pools {
+            Box::pin(self.cache_image(of, *pool, journal)).await?;
         }
+        let clone =
+            ImageCommand::CloneImage { of, name: volume.name.clone(), size: volume.size, pools: volume.pools.clone() };
+        self.volumes.new_volume(clone.into(), journal).await
+    }
 
+    /// Waits until the replicas of new volumes exist, some of which are clones.
+    pub(super) async fn wait_for_clones(&self, created: &[VolumeId]) -> Result<(), ApiError> {
         // Without reflinks a clone is a full copy, which can take hours.
-        wait_settled(&self.cluster, &created).await;
+        wait_settled(&self.cluster, created).await;
         let state = self.cluster.applied();
         let mut pending = created.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         // A replica that is still pending now has failed, or its node is down.
@@ -199,14 +128,11 @@ impl ImageService {
         pool: PoolId,
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
-        // The copy fails beyond this limit, instead of filling the pool.
-        let data_max = self.volumes.writable_bytes(&[self.cluster.applied().pool_location(pool)]).await?;
+        let data_max = self.writable_bytes(&[pool]).await?;
         let name = format!("image-copy-{:.8}", self.cluster.ids.next_id().to_string());
         let volume = self.volumes.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
-        wait_for_replicas(&self.cluster, volume).await?;
 
-        let mut copy =
-            self.local.require_volumes()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+        let mut copy = self.hold_new_volume(volume).await?;
         // The release raises the generation once. A higher one means that somebody else has used the copy since.
         let expect = copy.generation().next();
         let copied = pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error);
@@ -215,10 +141,4 @@ impl ImageService {
 
         self.cluster.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
     }
-}
-
-/// The pools of up to two in-sync replicas of an image's volume.
-fn default_pools(state: &ClusterState, image: VolumeId) -> Vec<PoolId> {
-    let Some(image) = state.volumes.get(&image) else { return Vec::new() };
-    image.set.iter().take(2).map(|id| image.replicas[id].pool).collect()
 }

@@ -1,0 +1,226 @@
+//! The pipeline that creates volumes with content, and VMs from them.
+//!
+//! ```text
+//!   plan      try the volumes on a copy of the state -> check their pools -> validate the VM as if they existed
+//!   create    each volume from its DiskSource -> firmware and TPM volumes -> the VM
+//! ```
+//!
+//! A route only turns its request into [`NewVolume`]s and a [`NewVm`]: [`file_requests`], [`installer_request`],
+//! `streamed_import`, `images::new_vm` and `images::new_volume`. A VM with existing volumes alone needs no more than
+//! its entry in the log (`vms::create_vm`), which is also the last step here.
+//!
+//! Each volume is recorded in a [`VmCreationJournal`] first. If a step fails, the volumes created so far are deleted. If
+//! the daemon exits, the next one deletes them.
+
+mod cloning;
+mod file_requests;
+mod image_file;
+mod installer_request;
+mod job;
+mod new_vm;
+mod stream;
+
+use pollux_api::{ApiError, ErrorCode, PoolState};
+use pollux_disk::{DiskOp, perform};
+use pollux_pools::HeldIdleVolume;
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{PoolId, VolumeId},
+    volume::VolumeHoldPurpose,
+};
+
+use self::image_file::ImageFile;
+pub(crate) use self::{
+    job::{CreationJob, JobOutline},
+    new_vm::{NewVm, PlannedVm},
+};
+use crate::{
+    api_errors::hold_error,
+    services::CreationService,
+    storage::{pools, transfers::convert_error, vm_creation_journal::VmCreationJournal, wait_for_replicas},
+};
+
+/// Share of the free space in the fullest pool that an import may take, in percent.
+const FREE_PERCENT: u64 = 90;
+
+/// The origin of a new volume's content.
+pub(crate) enum DiskSource {
+    /// It has none.
+    Blank,
+    /// A volume of an image of the cluster, which is cloned.
+    Image(VolumeId),
+    /// A cloud-init disk that this daemon has built.
+    Seed(Vec<u8>),
+    /// A file of this host or an upload: a disk image, an ISO, or a client's cloud-init disk.
+    File(Box<ImageFile>),
+    /// A disk of this size, which the client reads and sends (ADR 0058).
+    Stream { bytes: u64 },
+}
+
+/// A volume to create.
+pub(crate) struct NewVolume {
+    pub(crate) name: String,
+    /// In bytes. That of a compressed file may grow when it is unpacked.
+    pub(crate) size: u64,
+    pub(crate) pools: Vec<PoolId>,
+    pub(crate) serial: Option<String>,
+    pub(crate) source: DiskSource,
+}
+
+impl NewVolume {
+    pub(crate) fn new(name: String, size: u64, pools: Vec<PoolId>, source: DiskSource) -> Self {
+        Self { name, size, pools, serial: None, source }
+    }
+
+    /// The command that creates it empty, which also stands for a clone in a dry run.
+    fn create_empty(&self) -> Command {
+        Command::CreateVolume { name: self.name.clone(), size: self.size, pools: self.pools.clone() }
+    }
+
+    fn set_serial(&self, volume: VolumeId) -> Option<Command> {
+        let serial = self.serial.clone()?;
+        Some(VolumeCommand::SetSerial { volume, serial }.into())
+    }
+}
+
+/// Closes the files of `volumes` on a blocking thread: the last descriptor of a deleted upload frees its blocks.
+async fn close_files(volumes: Vec<NewVolume>) {
+    // Nothing could be done about a failure.
+    let _ = tokio::task::spawn_blocking(move || drop(volumes)).await;
+}
+
+impl CreationService {
+    /// Validates volumes without creating them. Returns the state as it would be with them.
+    pub(crate) async fn plan_volumes(
+        &self,
+        state: &ClusterState,
+        volumes: &[NewVolume],
+    ) -> Result<ClusterState, ApiError> {
+        let mut simulated = state.clone();
+        for volume in volumes {
+            let create = volume.create_empty();
+            simulated = self.cluster.dry_run(&simulated, [&create]).map_err(|error| error.volume(&volume.name))?;
+            if let Some(set_serial) = volume.set_serial(simulated.last_volume) {
+                simulated = self.cluster.dry_run(&simulated, [&set_serial])?;
+            }
+            self.check_pools(volume).await?;
+        }
+        Ok(simulated)
+    }
+
+    /// Refuses a volume that its pools cannot hold, and a copy into a pool that is not ready.
+    async fn check_pools(&self, volume: &NewVolume) -> Result<(), ApiError> {
+        pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
+        match volume.source {
+            DiskSource::File(_) | DiskSource::Stream { .. } => self.writable_bytes(&volume.pools).await.map(drop),
+            DiskSource::Blank | DiskSource::Image(_) | DiskSource::Seed(_) => Ok(()),
+        }
+    }
+
+    /// Creates volumes without a VM, and then runs `afterwards`. If either fails, the volumes are deleted.
+    pub(crate) async fn create_volumes(
+        &self,
+        volumes: Vec<NewVolume>,
+        mut job: CreationJob,
+        afterwards: impl Future<Output = Result<(), ApiError>>,
+    ) -> Result<(), ApiError> {
+        let mut journal = self.journal(volumes.first().map_or("", |volume| &volume.name));
+        let mut result = Box::pin(self.fill_volumes(&volumes, &mut job, &mut journal)).await;
+        if result.is_ok() {
+            result = afterwards.await;
+        }
+        close_files(volumes).await;
+        journal.close(&self.cluster, result).await
+    }
+
+    fn journal(&self, name: &str) -> VmCreationJournal {
+        VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), name)
+    }
+
+    /// Creates each volume with the content of its source.
+    async fn fill_volumes(
+        &self,
+        volumes: &[NewVolume],
+        job: &mut CreationJob,
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        // Clones are made side by side, and streamed disks arrive in one request, so both are finished after the loop.
+        let mut unfinished = Vec::new();
+        let mut has_clones = false;
+        let mut seeds = Vec::new();
+        let mut streamed = Vec::new();
+        for volume in volumes {
+            match &volume.source {
+                DiskSource::Blank => unfinished.push(self.create_empty(volume, journal).await?),
+                DiskSource::Image(image) => {
+                    unfinished.push(Box::pin(self.begin_clone(*image, volume, journal)).await?);
+                    has_clones = true;
+                }
+                DiskSource::Seed(content) => {
+                    let id = self.create_empty(volume, journal).await?;
+                    unfinished.push(id);
+                    seeds.push((id, content.clone()));
+                }
+                DiskSource::File(file) => Box::pin(self.import_file(file, volume, job, journal)).await?,
+                DiskSource::Stream { bytes } => streamed.push((volume, *bytes)),
+            }
+        }
+
+        if has_clones {
+            self.wait_for_clones(&unfinished).await?;
+        }
+        for (volume, content) in seeds {
+            Box::pin(self.write_small_volume(volume, content)).await?;
+        }
+        if !streamed.is_empty() {
+            Box::pin(self.receive_disks(&streamed, job, journal)).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_empty(&self, volume: &NewVolume, journal: &mut VmCreationJournal) -> Result<VolumeId, ApiError> {
+        let id = self.volumes.new_volume(volume.create_empty(), journal).await?;
+        if let Some(set_serial) = volume.set_serial(id) {
+            self.cluster.propose(set_serial).await?;
+        }
+        Ok(id)
+    }
+
+    /// Waits for the replicas of a new volume, and makes this node its writer. Unless the hold is released as done, the
+    /// volume stays marked as incomplete, and no VM gets it.
+    async fn hold_new_volume(&self, volume: VolumeId) -> Result<HeldIdleVolume, ApiError> {
+        wait_for_replicas(&self.cluster, volume).await?;
+        self.local.require_volumes()?.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)
+    }
+
+    /// Writes the content of a new volume in one request.
+    async fn write_small_volume(&self, volume: VolumeId, content: Vec<u8>) -> Result<(), ApiError> {
+        let mut held = self.hold_new_volume(volume).await?;
+        let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
+        let released = held.release(written.is_ok()).await.map_err(hold_error);
+        written.map_err(|error| convert_error(error.into())).and(released)
+    }
+
+    /// The number of bytes that may be written into each of these pools. A copy fails beyond that, instead of filling
+    /// pools that running VMs need.
+    async fn writable_bytes(&self, pool_ids: &[PoolId]) -> Result<u64, ApiError> {
+        let pools = self.volumes.pools().await?;
+        let state = self.cluster.applied();
+        let mut limit = u64::MAX;
+        for id in pool_ids {
+            let place = &state.pool_location(*id);
+            let pool = pools.iter().find(|pool| pool.place == *place);
+            let free = pool.filter(|pool| pool.state == PoolState::Ready).and_then(|pool| pool.free_bytes);
+            let free = free.ok_or_else(|| {
+                let reason =
+                    pool.and_then(|pool| pool.why.clone()).unwrap_or_else(|| "it does not exist any more".to_owned());
+                ApiError::new(ErrorCode::PoolUnavailable, format!("pool {place} cannot be used now: {reason}"))
+                    .pool(place)
+                    .hint("see `pollux pool list`")
+            })?;
+            // Every replica gets all the data, so the fullest pool decides. A margin stays free for running VMs.
+            limit = limit.min(free / 100 * FREE_PERCENT);
+        }
+        Ok(limit)
+    }
+}

@@ -1,0 +1,85 @@
+//! Fills new volumes with the disks that a client reads and sends (ADR 0058).
+//!
+//! ```text
+//!   await the client's stream -> for each disk: create and hold a volume, write -> read all back -> release them
+//! ```
+
+use std::time::Duration;
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
+use pollux_pools::HeldIdleVolume;
+use tokio::{sync::watch, time::timeout};
+use tokio_util::io::StreamReader;
+
+use super::{CreationJob, NewVolume};
+use crate::{
+    api_errors::hold_error,
+    services::CreationService,
+    storage::{
+        transfers::{COPYING, convert_error},
+        vm_creation_journal::VmCreationJournal,
+    },
+};
+
+/// Time for the client to begin sending.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl CreationService {
+    /// Creates a volume for each disk in the client's stream, writes it, and verifies it by reading it back. Each of
+    /// `volumes` comes with the size of its disk.
+    pub(super) async fn receive_disks(
+        &self,
+        volumes: &[(&NewVolume, u64)],
+        job: &mut CreationJob,
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        let no_disks = || ApiError::new(ErrorCode::UploadIncomplete, "the client sent no disks");
+        let request = job.content.take().ok_or_else(no_disks)?;
+        let Ok(Ok((content, response))) = timeout(CONNECT_TIMEOUT, request).await else { return Err(no_disks()) };
+
+        let mut stream = StreamReader::new(content);
+        let mut held = Vec::<(HeldIdleVolume, DiskDigest)>::new();
+        let progress = watch::Sender::new(ImageConvertProgress::default());
+        let writing = async {
+            for &(volume, disk_bytes) in volumes {
+                let id = self.create_empty(volume, journal).await?;
+                let data_max = self.writable_bytes(&volume.pools).await?;
+                let mut hold = self.hold_new_volume(id).await?;
+                let digest = receive_disk(&mut stream, (hold.disk(), disk_bytes), data_max, &progress).await;
+                // The volume must be released even if its transfer has failed.
+                held.push((hold, digest.as_ref().copied().unwrap_or_default()));
+                digest.map_err(stream_error)?;
+            }
+            Ok(())
+        };
+        let mut result = job.report(&progress, COPYING, writing).await;
+        // The client may be gone.
+        let _ = response.send(result.clone());
+
+        // Each volume is read back and compared with the digest of what was received.
+        progress.send_modify(|now| {
+            now.comparing = true;
+            now.read_bytes = 0;
+        });
+        for (mut hold, digest) in held {
+            if result.is_ok() {
+                let verifying = verify_received(hold.disk(), digest, &progress);
+                result = job.report(&progress, COPYING, verifying).await.map_err(convert_error);
+            }
+            let released = hold.release(result.is_ok()).await.map_err(hold_error);
+            result = result.and(released);
+        }
+        result
+    }
+}
+
+fn stream_error(error: DiskStreamError) -> ApiError {
+    match error {
+        DiskStreamError::Interrupted(_) => {
+            ApiError::new(ErrorCode::UploadIncomplete, error.to_string()).hint("import it again")
+        }
+        DiskStreamError::Malformed => ApiError::invalid(error.to_string()),
+        DiskStreamError::Volume(error) => convert_error(error),
+    }
+}
