@@ -377,7 +377,8 @@ fn a_compressed_or_split_disk_is_checked_like_any_other() {
     // The size of a compressed disk shows only in the job.
     for (flags, expected) in [("--max-size 2M", "exceeds the limit"), ("--size 2M", "--size")] {
         let output = import("base.qcow2.gz", flags);
-        assert!(output.code != 0 && output.err.contains(expected), "{output:?}");
+        let code = output.code;
+        assert_ne!(output.failed(code, &[expected]).code, 0);
     }
     let refusal = cluster.create_from_upload("a", "page.gz").unwrap_err();
     assert!(refusal.message.starts_with("page.gz") && refusal.message.contains("a web page"), "{refusal:?}");

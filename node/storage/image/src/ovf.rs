@@ -1,4 +1,4 @@
-//! The disks that an OVF descriptor declares, and their files (DMTF DSP0243, "File references" and "DiskSection"). Pure.
+//! The disks that an OVF descriptor declares, and their files (DMTF DSP0243, "References" and "DiskSection"). Pure.
 //!
 //! An archive needs no more than this to yield its disk. `pollux-vm-source` adds the VM's hardware to it.
 

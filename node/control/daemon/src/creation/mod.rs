@@ -9,8 +9,8 @@
 //! `streamed_import`, `images::new_vm` and `images::new_volume`. A VM with existing volumes alone needs no more than
 //! its entry in the log (`vms::create_vm`), which is also the last step here.
 //!
-//! Each volume is recorded in a [`VmCreationJournal`] first. If a step fails, the volumes created so far are deleted. If
-//! the daemon exits, the next one deletes them.
+//! Each volume is recorded in a [`VmCreationJournal`] first. If a step fails, the volumes created so far are deleted.
+//! If the daemon exits, the next one deletes them.
 
 mod cloning;
 mod file_requests;

@@ -65,7 +65,7 @@ pub(crate) async fn wait_for_replicas(cluster: &ClusterHandle, volume: VolumeId)
 }
 
 /// Waits up to `ms_max` milliseconds until all replicas exist or one has failed. Returns the state at that point.
-pub(crate) async fn wait_created(cluster: &ClusterHandle, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {
+async fn wait_created(cluster: &ClusterHandle, volumes: &[VolumeId], ms_max: u64) -> Arc<ClusterState> {
     let mut applied = cluster.consensus.watch();
     let is_settled = |state: &ClusterState| {
         let pending = || volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
