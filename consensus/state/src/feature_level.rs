@@ -10,7 +10,7 @@
 //! To make a change that needs a level: raise [`LEVEL`], and name the new command in [`Command::level`]. Check
 //! [`ClusterState::level`] before sending a new message between daemons.
 
-use alloc::format;
+use alloc::{format, string::String};
 
 use crate::{
     AccessCommand, ApplySafetyChecks, BackupCommand, ClusterState, Command, ImageCommand, NotifyCommand, Refusal,
@@ -20,7 +20,7 @@ use crate::{
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
     node::DrainSpec,
     notifications::NotifyTarget,
-    vm::{Nic, VmSpec},
+    vm::{DiskRole, Nic, VmSpec, VmSpecChange},
     volume::VolumeHoldPurpose,
 };
 
@@ -201,39 +201,147 @@ impl Command {
 /// knows them all. An older daemon would skip a setting that it does not know. The first match wins, so newer settings
 /// must come first.
 fn spec_level(spec: &VmSpec) -> u32 {
-    // These settings came with one level. `cpu` is QEMU's model with its flags, whose length limit was raised twice.
-    let is_large_guest = spec.cpu.len() > CPU_MAX_LEVEL_6
-        || spec.rng
-        || spec.vmgenid
-        || spec.limits.is_some()
-        || spec.max_vcpus.is_some()
-        || spec.max_memory_mib.is_some();
-    let has_emulated_devices = spec.sata_disks > 0 || spec.nics.iter().any(|nic| !nic.model.is_virtio());
+    let VmSpec {
+        nics,
+        cpu,
+        disks,
+        ports,
+        watchdog,
+        priority,
+        screen,
+        secure_boot,
+        windows,
+        rng,
+        vmgenid,
+        limits,
+        max_vcpus,
+        max_memory_mib,
+        sata_disks,
+        disk_layout,
+        annotations,
+        // These do not raise the level.
+        name: _,
+        memory_mib: _,
+        vcpus: _,
+        kernel: _,
+        initrd: _,
+        append: _,
+        machine: _,
+        autostart: _,
+        guest_agent: _,
+        uuid: _,
+    } = spec;
 
-    if spec.disk_layout.is_some() {
+    // These settings came with one level. `cpu` is QEMU's model with its flags, whose length limit was raised twice.
+    let is_large_guest = cpu.len() > CPU_MAX_LEVEL_6
+        || *rng
+        || *vmgenid
+        || limits.is_some()
+        || max_vcpus.is_some()
+        || max_memory_mib.is_some();
+    let has_emulated_devices = *sata_disks > 0 || nics.iter().any(|nic| !nic.model.is_virtio());
+    let has_tpm = disks.iter().any(|disk| disk.role == DiskRole::Tpm);
+
+    if disk_layout.is_some() {
         DISK_LAYOUTS_SINCE
     } else if is_large_guest {
         LARGE_GUESTS_SINCE
-    } else if spec.annotations.is_some() {
+    } else if annotations.is_some() {
         TAGS_SINCE
     } else if has_emulated_devices {
         IMPORTS_SINCE
-    } else if spec.screen {
+    } else if *screen {
         SCREENS_SINCE
-    } else if spec.nics.iter().any(Nic::has_vlans) {
+    } else if nics.iter().any(Nic::has_vlans) {
         VLANS_SINCE
-    } else if spec.tpm().is_some() || spec.secure_boot || spec.windows {
+    } else if has_tpm || *secure_boot || *windows {
         WINDOWS_SINCE
-    } else if spec.cpu.len() > CPU_MAX_LEGACY {
+    } else if cpu.len() > CPU_MAX_LEGACY {
         LONG_CPUS_SINCE
-    } else if !spec.watchdog.is_none() {
+    } else if !watchdog.is_none() {
         WATCHDOGS_SINCE
-    } else if !spec.priority.is_normal() {
+    } else if !priority.is_normal() {
         PRIORITIES_SINCE
-    } else if spec.ports.is_some() {
+    } else if ports.is_some() {
         HOTPLUG_SINCE
     } else {
         0
+    }
+}
+
+/// The level of the newest setting in a change. The first match wins, so newer settings must come first. An older
+/// daemon would skip a setting that it does not know.
+pub(crate) fn spec_change_level(change: &VmSpecChange) -> u32 {
+    let VmSpecChange {
+        disks,
+        nics,
+        cpu,
+        watchdog,
+        priority,
+        screen,
+        secure_boot,
+        windows,
+        rng,
+        vmgenid,
+        max_vcpus,
+        max_memory_mib,
+        sata_disks,
+        disk_layout,
+        annotations,
+        limits,
+        placement,
+        protection,
+        expect,
+        // These need no higher level than the command itself.
+        name: _,
+        autostart: _,
+        memory_mib: _,
+        vcpus: _,
+        kernel: _,
+        initrd: _,
+        append: _,
+        machine: _,
+        ports: _,
+    } = change;
+
+    let cpu_len = cpu.as_ref().map_or(0, String::len);
+    let nics = nics.as_deref().unwrap_or_default();
+    // These settings came with one level. `cpu` is QEMU's model with its flags, whose length limit was raised twice.
+    let is_for_large_guest = cpu_len > CPU_MAX_LEVEL_6
+        || *rng == Some(true)
+        || *vmgenid == Some(true)
+        || limits.is_some()
+        || max_vcpus.is_some()
+        || max_memory_mib.is_some();
+    let has_emulated_devices =
+        sata_disks.is_some_and(|count| count > 0) || nics.iter().any(|nic| !nic.model.is_virtio());
+    let has_tpm = disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm);
+
+    if disk_layout.is_some() {
+        DISK_LAYOUTS_SINCE
+    } else if placement.is_some() || protection.is_some() || expect.is_some() {
+        REVISIONS_SINCE
+    } else if is_for_large_guest {
+        LARGE_GUESTS_SINCE
+    } else if annotations.is_some() {
+        TAGS_SINCE
+    } else if has_emulated_devices {
+        IMPORTS_SINCE
+    } else if screen.is_some() {
+        SCREENS_SINCE
+    } else if nics.iter().any(Nic::has_vlans) {
+        VLANS_SINCE
+    } else if secure_boot.is_some() || windows.is_some() || has_tpm {
+        WINDOWS_SINCE
+    } else if cpu_len > CPU_MAX_LEGACY {
+        LONG_CPUS_SINCE
+    } else if watchdog.is_some() {
+        WATCHDOGS_SINCE
+    } else if priority.is_some() {
+        PRIORITIES_SINCE
+    } else {
+        // The level that introduced `ChangeVm` itself.
+        4
     }
 }
 

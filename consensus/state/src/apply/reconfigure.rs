@@ -27,7 +27,7 @@ impl LogEntryApplier<'_> {
         }
 
         // `now` is for the running guest. `next` has the whole change, on top of earlier ones that still wait.
-        let now = vm.spec.with_change(immediate_part(change));
+        let now = vm.spec.with_change(change.immediate_part());
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         let new_protection = change.protection.filter(|protection| *protection != vm.protection);
         self.check_reconfiguration(vm, change, &next, new_protection)?;
@@ -44,7 +44,7 @@ impl LogEntryApplier<'_> {
             self.reassign_disks(id, disks);
         }
 
-        let changed = list(changed_settings(&old, &next));
+        let changed = list(old.changed_settings(&next));
         let vm = self.vm_mut(id)?;
         if let Some(placement) = &change.placement {
             vm.placement.clone_from(placement);
@@ -215,54 +215,6 @@ impl LogEntryApplier<'_> {
     }
 }
 
-/// The part of a change that a running VM takes at once.
-fn immediate_part(change: &VmSpecChange) -> VmSpecChange {
-    VmSpecChange {
-        name: change.name.clone(),
-        autostart: change.autostart,
-        priority: change.priority,
-        limits: change.limits.clone(),
-        annotations: change.annotations.clone(),
-        ..VmSpecChange::default()
-    }
-}
-
 fn has_volume(disks: &[AttachedDisk], volume: VolumeId) -> bool {
     disks.iter().any(|disk| disk.volume == volume)
-}
-
-/// The changed settings, by their names on the command line.
-fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
-    let all = [
-        ("name", old.name != new.name),
-        ("autostart", old.autostart != new.autostart),
-        ("volumes", old.disks != new.disks),
-        ("memory", old.memory_mib != new.memory_mib),
-        ("vcpus", old.vcpus != new.vcpus),
-        ("kernel", old.kernel != new.kernel),
-        ("initrd", old.initrd != new.initrd),
-        ("append", old.append != new.append),
-        ("nics", old.nics != new.nics),
-        ("machine", old.machine != new.machine),
-        ("cpu", old.cpu != new.cpu),
-        ("hotplug", old.ports.is_some() != new.ports.is_some()),
-        ("watchdog", old.watchdog != new.watchdog),
-        ("priority", old.priority != new.priority),
-        ("screen", old.screen != new.screen),
-        ("tpm", old.tpm() != new.tpm()),
-        ("secure-boot", old.secure_boot != new.secure_boot),
-        ("windows", old.windows != new.windows),
-        ("max-vcpus", old.max_vcpus != new.max_vcpus),
-        ("max-memory", old.max_memory_mib != new.max_memory_mib),
-        ("limits", old.limits != new.limits),
-        ("rng", old.rng != new.rng),
-        ("vmgenid", old.vmgenid != new.vmgenid),
-        ("sata-disks", old.sata_disks != new.sata_disks),
-        ("buses", old.disk_layout != new.disk_layout && !old.disk_buses().eq(new.disk_buses())),
-        ("boot-order", old.boot_order() != new.boot_order()),
-        ("tags", old.annotations().tags != new.annotations().tags),
-        ("notes", old.annotations().notes != new.annotations().notes),
-        ("managed-by", old.annotations().managed_by != new.annotations().managed_by),
-    ];
-    all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
 }

@@ -8,17 +8,12 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        DISK_LAYOUTS_SINCE, FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE,
-        REVISIONS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE, TAGS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE,
-        WINDOWS_SINCE,
+        FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE,
+        VLANS_SINCE, WATCHDOGS_SINCE, spec_change_level,
     },
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6},
     operation::{MigrationOptions, MigrationReport, VolumeMigratingWithVm},
-    vm::{
-        AffinityRules, DesiredVmState, DiskRole, HotpluggableDevice, LockstepPolicy, Nic, Protection, VmSpecChange,
-        VmStopCause,
-    },
+    vm::{AffinityRules, DesiredVmState, HotpluggableDevice, LockstepPolicy, Protection, VmSpecChange, VmStopCause},
 };
 
 /// A change of one VM. Commands that change who may run it compare its generation.
@@ -418,49 +413,5 @@ impl VmCommand {
             return None;
         };
         Some(*op)
-    }
-}
-
-/// The level of the newest setting in a change. The first match wins, so newer settings must come first. An older
-/// daemon would skip a setting that it does not know.
-fn spec_change_level(change: &VmSpecChange) -> u32 {
-    let cpu_len = change.cpu.as_ref().map_or(0, String::len);
-    let nics = change.nics.as_deref().unwrap_or_default();
-    // These settings came with one level. `cpu` is QEMU's model with its flags, whose length limit was raised twice.
-    let is_for_large_guest = cpu_len > CPU_MAX_LEVEL_6
-        || change.rng == Some(true)
-        || change.vmgenid == Some(true)
-        || change.limits.is_some()
-        || change.max_vcpus.is_some()
-        || change.max_memory_mib.is_some();
-    let has_emulated_devices =
-        change.sata_disks.is_some_and(|count| count > 0) || nics.iter().any(|nic| !nic.model.is_virtio());
-    let has_tpm = change.disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm);
-
-    if change.disk_layout.is_some() {
-        DISK_LAYOUTS_SINCE
-    } else if change.placement.is_some() || change.protection.is_some() || change.expect.is_some() {
-        REVISIONS_SINCE
-    } else if is_for_large_guest {
-        LARGE_GUESTS_SINCE
-    } else if change.annotations.is_some() {
-        TAGS_SINCE
-    } else if has_emulated_devices {
-        IMPORTS_SINCE
-    } else if change.screen.is_some() {
-        SCREENS_SINCE
-    } else if nics.iter().any(Nic::has_vlans) {
-        VLANS_SINCE
-    } else if change.secure_boot.is_some() || change.windows.is_some() || has_tpm {
-        WINDOWS_SINCE
-    } else if cpu_len > CPU_MAX_LEGACY {
-        LONG_CPUS_SINCE
-    } else if change.watchdog.is_some() {
-        WATCHDOGS_SINCE
-    } else if change.priority.is_some() {
-        PRIORITIES_SINCE
-    } else {
-        // The level that introduced `ChangeVm` itself.
-        4
     }
 }
