@@ -32,7 +32,7 @@ use std::net::SocketAddr;
 pub use coverage_milestones::CoverageMilestoneCounts;
 pub use failure_report::SimFailure;
 pub use fault_counts::{FaultCounts, FaultHits};
-use pollux_state::vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec};
+use pollux_state::vm::VmSpec;
 pub use rng::SeededSimRng;
 pub use seed_sweep_report::{FailedSeed, SeedSweepReport, SimCoverageCounts};
 
@@ -43,29 +43,10 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         memory_mib: 64,
         vcpus: 1,
         kernel: "/boot/vmlinuz".into(),
-        initrd: String::new(),
-        append: String::new(),
-        nics: Vec::new(),
         machine: "pc-q35-7.2".into(),
         cpu: "qemu64".into(),
         autostart: true,
-        disks: Vec::new(),
-        guest_agent: false,
-        ports: None,
-        uuid: None,
-        watchdog: GuestWatchdogAction::None,
-        screen: false,
-        secure_boot: false,
-        windows: false,
-        rng: false,
-        vmgenid: false,
-        limits: None,
-        max_vcpus: None,
-        max_memory_mib: None,
-        priority: VmPlacementPriority::Normal,
-        annotations: None,
-        sata_disks: 0,
-        disk_layout: None,
+        ..VmSpec::default()
     }
 }
 

@@ -4,7 +4,7 @@ use pollux_state::{
     VmCommand,
     id::{Generation, VmId},
     limits::LOST_AFTER_MS,
-    vm::{DesiredVmState, GuestWatchdogAction, VmPlacementPriority, VmSpec},
+    vm::{DesiredVmState, VmSpec},
 };
 
 use super::*;
@@ -40,29 +40,10 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         memory_mib: 64,
         vcpus: 1,
         kernel: "/boot/vmlinuz".into(),
-        initrd: String::new(),
-        append: String::new(),
-        nics: Vec::new(),
         machine: "pc-q35-7.2".into(),
         cpu: "qemu64".into(),
         autostart: true,
-        disks: Vec::new(),
-        guest_agent: false,
-        ports: None,
-        uuid: None,
-        watchdog: GuestWatchdogAction::None,
-        screen: false,
-        secure_boot: false,
-        windows: false,
-        rng: false,
-        vmgenid: false,
-        limits: None,
-        max_vcpus: None,
-        max_memory_mib: None,
-        priority: VmPlacementPriority::Normal,
-        annotations: None,
-        sata_disks: 0,
-        disk_layout: None,
+        ..VmSpec::default()
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
     let ApplyOutcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };

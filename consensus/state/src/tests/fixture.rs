@@ -378,23 +378,7 @@ pub(super) fn spec(name: &str) -> VmSpec {
         machine: "pc-q35-7.2".to_string(),
         cpu: "qemu64,+ssse3".to_string(),
         autostart: true,
-        disks: Vec::new(),
-        guest_agent: false,
-        ports: None,
-        uuid: None,
-        watchdog: GuestWatchdogAction::None,
-        screen: false,
-        secure_boot: false,
-        windows: false,
-        rng: false,
-        vmgenid: false,
-        limits: None,
-        max_vcpus: None,
-        max_memory_mib: None,
-        priority: VmPlacementPriority::Normal,
-        annotations: None,
-        sata_disks: 0,
-        disk_layout: None,
+        ..VmSpec::default()
     }
 }
 

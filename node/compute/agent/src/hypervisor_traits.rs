@@ -11,7 +11,7 @@ use pollux_replication::{
 };
 use pollux_state::{
     hot_add::DimmSlots,
-    id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
+    id::{Generation, MacAddr, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
     vm_generation_id::VmGenerationId,
     vm_limits::VmLimits,

@@ -6,7 +6,7 @@ use pollux_state::{
     feature_level::LEVEL,
     id::ClusterId,
     node::HostCapabilities,
-    vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec},
+    vm::{VmPlacementPriority, VmSpec},
 };
 
 const N1: NodeId = NodeId(1);
@@ -61,29 +61,11 @@ impl SingleNodeClusterLog {
             memory_mib: 64,
             vcpus: 1,
             kernel: "/boot/vmlinuz".into(),
-            initrd: String::new(),
-            append: String::new(),
-            nics: Vec::new(),
             machine: "pc-q35-7.2".into(),
             cpu: "qemu64".into(),
             autostart: true,
-            disks: Vec::new(),
-            guest_agent: false,
-            ports: None,
-            uuid: None,
-            watchdog: GuestWatchdogAction::None,
-            screen: false,
-            secure_boot: false,
-            windows: false,
-            rng: false,
-            vmgenid: false,
-            limits: None,
-            max_vcpus: None,
-            max_memory_mib: None,
             priority,
-            annotations: None,
-            sata_disks: 0,
-            disk_layout: None,
+            ..VmSpec::default()
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
         let ApplyOutcome::Created(vm) = created else { panic!("{created:?}") };

@@ -13,7 +13,7 @@ use pollux_api::{
 use pollux_state::{
     id::{MacAddr, VolumeId},
     limits::NIC_MTU_DEFAULT,
-    vm::{AttachedDisk, GuestWatchdogAction, Nic, VmPlacementPriority, VmSpec},
+    vm::{AttachedDisk, Nic, VmSpec},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -68,21 +68,9 @@ fn check_create_vm(request: CreateVm) {
         autostart: request.autostart,
         disks: (1..).zip(&request.volumes).map(|(id, _)| AttachedDisk::data(VolumeId(id))).collect(),
         guest_agent: true,
-        ports: None,
-        uuid: None,
-        watchdog: GuestWatchdogAction::None,
-        screen: false,
         secure_boot,
         windows: request.windows,
-        rng: false,
-        vmgenid: false,
-        limits: None,
-        max_vcpus: None,
-        max_memory_mib: None,
-        priority: VmPlacementPriority::Normal,
-        annotations: None,
-        sata_disks: 0,
-        disk_layout: None,
+        ..VmSpec::default()
     };
     match spec.validate() {
         Ok(()) => {

@@ -14,10 +14,7 @@ use pollux_state::{
     limits::NIC_MTU_DEFAULT,
     node::HostCapabilities,
     operation::{MigrationOptions, MigrationReport, OperationKind, VolumeMigratingWithVm},
-    vm::{
-        AttachedDisk, DesiredVmState, GuestWatchdogAction, HotpluggableDevice, Nic, VmPlacementPriority, VmSpec,
-        VmStopCause,
-    },
+    vm::{AttachedDisk, DesiredVmState, HotpluggableDevice, Nic, VmSpec, VmStopCause},
 };
 use pollux_wire::{
     cbor_record::{decode, encode},
@@ -266,29 +263,11 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         memory_mib: 256,
         vcpus: 1,
         kernel: "/boot/vmlinuz".into(),
-        initrd: String::new(),
-        append: String::new(),
-        nics: Vec::new(),
         machine: "pc-q35-7.2".into(),
         cpu: "qemu64".into(),
         autostart: input.arbitrary()?,
-        disks: Vec::new(),
         guest_agent: input.arbitrary()?,
-        ports: None,
-        uuid: None,
-        watchdog: GuestWatchdogAction::None,
-        screen: false,
-        secure_boot: false,
-        windows: false,
-        rng: false,
-        vmgenid: false,
-        limits: None,
-        max_vcpus: None,
-        max_memory_mib: None,
-        priority: VmPlacementPriority::Normal,
-        annotations: None,
-        sata_disks: 0,
-        disk_layout: None,
+        ..VmSpec::default()
     };
     for _ in 0..input.int_in_range(0..=2)? {
         let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);
