@@ -172,7 +172,8 @@ impl dyn Kind {
         // Even a failed creation may have left the object behind.
         let mut actual = self.read(client, &name, &planned).await;
         if let (Ok(()), Ok(created)) = (&executed, &actual) {
-            // A template has settings that a request cannot turn off. If this fails, the next plan shows them.
+            // A request cannot remove a template's NICs, nor turn its settings off on a daemon up to 0.4.0. If this
+            // fails, the next plan shows them.
             let values = filled_in(planned.clone(), created);
             if let Ok(mut rest) = self.steps(client, &values).await
                 && !rest.is_empty()

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CreateVm, Firmware};
+use crate::{CreateVm, Firmware, PartialVm, VmSettings};
 
 /// The kind of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -31,7 +31,7 @@ pub struct ImageView {
     pub pools: Vec<String>,
     /// The settings of a template.
     pub template: Option<CreateVm>,
-    /// The VMs from this disk or ISO boot by UEFI, unless they ask for `seabios`.
+    /// The VMs from this disk or ISO boot by UEFI, unless they ask for a BIOS.
     #[serde(default)]
     pub uefi: bool,
     /// They also get Secure Boot by default.
@@ -79,7 +79,8 @@ pub struct AddImage {
 #[serde(deny_unknown_fields)]
 pub struct VmFromImage {
     /// The VM. Settings that it omits come from the template. `volumes` lists additional, existing volumes.
-    pub vm: CreateVm,
+    #[schemars(with = "CreateVm")]
+    pub vm: PartialVm,
     /// Size of its first disk, in bytes; by default that of the image, or for an ISO 32 GiB.
     #[serde(default)]
     pub disk_bytes: Option<u64>,
@@ -126,62 +127,128 @@ impl ImageView {
     pub fn expects_cloud_init(&self) -> bool {
         self.kind != ImageKind::Iso && self.template.as_ref().is_none_or(|template| !template.windows)
     }
+
+    /// The defaults that it gives to its VMs.
+    fn settings(&self) -> VmSettings {
+        if let Some(template) = &self.template {
+            return template.inherited_settings();
+        }
+        let mut settings = VmSettings::default();
+        if self.uefi {
+            settings.firmware = Some(Firmware::Uefi);
+            settings.secure_boot = self.secure_boot.then_some(true);
+        }
+        settings
+    }
 }
 
-impl CreateVm {
-    /// Fills in what this definition leaves open from an image: its firmware, a template's settings, or the defaults
-    /// for an installer.
-    #[must_use]
-    pub fn with_image(mut self, image: &ImageView) -> Self {
-        if image.kind == ImageKind::Iso {
-            self.apply_installer_defaults();
+impl PartialVm {
+    /// Spells a BIOS as `seabios`. Neither the `windows` of a template nor a daemon up to 0.4.0, which takes `bios` for
+    /// an omitted setting, turns that into UEFI.
+    pub fn insist_on_bios(&mut self) {
+        if self.settings.firmware != Some(Firmware::Bios) {
+            return;
         }
-        if image.uefi && self.firmware != Firmware::SeaBios && self.kernel.is_empty() {
-            self.firmware = Firmware::Uefi;
-            if image.secure_boot {
-                self.secure_boot.get_or_insert(true);
-            }
-        }
-        match &image.template {
-            Some(template) => self.with_template(template.clone()),
-            None => self,
-        }
+        // Beside `windows`, `bios` only means the default.
+        let is_windows = self.settings.windows == Some(true);
+        self.settings.firmware = if is_windows { None } else { Some(Firmware::SeaBios) };
     }
 
-    fn with_template(self, template: Self) -> Self {
-        let is_all_sata = usize::from(template.sata_disks) == template.volumes.len();
-        // The template's initrd and command line belong to its kernel.
-        let has_kernel = !self.kernel.is_empty();
-        let nics = if self.nics.is_empty() {
-            template.nics
-        } else {
-            let template_model = template.nics.first().and_then(|nic| nic.model);
-            self.nics.into_iter().map(|nic| crate::CreateNic { model: nic.model.or(template_model), ..nic }).collect()
-        };
+    /// Fills in the omitted settings from an image: its firmware, a template's settings, or the defaults for an
+    /// installer.
+    #[must_use]
+    pub fn with_image(mut self, image: &ImageView) -> CreateVm {
+        self.insist_on_bios();
+        let mut given = self.settings;
+        // Clients that send a whole `CreateVm` send these four even if they are empty.
+        given.kernel.take_if(|kernel| kernel.is_empty());
+        given.initrd.take_if(|initrd| initrd.is_empty());
+        given.append.take_if(|append| append.is_empty());
+        given.nics.take_if(|nics| nics.is_empty());
 
-        Self {
-            memory_mib: self.memory_mib.or(template.memory_mib),
-            vcpus: self.vcpus.or(template.vcpus),
-            kernel: if has_kernel { self.kernel } else { template.kernel },
-            initrd: if has_kernel { self.initrd } else { template.initrd },
-            append: if has_kernel || !self.append.is_empty() { self.append } else { template.append },
-            nics,
-            screen: self.screen || template.screen,
-            firmware: if self.firmware == Firmware::Bios { template.firmware } else { self.firmware },
-            secure_boot: self.secure_boot.or(template.secure_boot),
-            tpm: self.tpm.or(template.tpm),
-            windows: self.windows || template.windows,
-            hotplug: self.hotplug.or(template.hotplug),
-            cpu: if self.cpu.is_empty() { template.cpu } else { self.cpu },
-            max_vcpus: self.max_vcpus.or(template.max_vcpus),
-            max_memory_mib: self.max_memory_mib.or(template.max_memory_mib),
-            rng: self.rng.or(template.rng),
-            vmgenid: self.vmgenid.or(template.vmgenid),
-            // Its guest may have no virtio driver for the cloud-init disk either.
-            sata_disks: if is_all_sata { u8::MAX } else { self.sata_disks.max(template.sata_disks) },
-            buses: if self.buses.is_empty() && self.sata_disks == 0 { template.buses } else { self.buses },
-            boot_order: if self.boot_order.is_empty() { template.boot_order } else { self.boot_order },
-            ..self
+        let mut inherited = image.settings();
+        if given.kernel.is_some() {
+            // The template's initrd and command line belong to its kernel, and UEFI boots no kernel.
+            inherited.initrd = None;
+            inherited.append = None;
+            inherited.firmware.take_if(|firmware| *firmware == Firmware::Uefi);
+        }
+        let has_uefi = given.firmware.or(inherited.firmware) == Some(Firmware::Uefi);
+        if !has_uefi {
+            // Secure Boot needs UEFI.
+            inherited.secure_boot.take_if(|is_on| *is_on);
+        }
+
+        // The template's guest may have a driver only for the model of its own NICs.
+        let inherited_model = inherited.nics.iter().flatten().next().and_then(|nic| nic.model);
+        for nic in given.nics.iter_mut().flatten() {
+            nic.model = nic.model.or(inherited_model);
+        }
+
+        self.settings = given.over(inherited);
+        let mut vm = CreateVm::from(self);
+        if image.kind == ImageKind::Iso {
+            vm.apply_installer_defaults();
+        }
+        vm
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::GuestWatchdogAction;
+
+    /// The VM that the request `vm` makes from a Windows template.
+    fn clone(vm: Value) -> CreateVm {
+        let template = json!({
+            "name": "golden", "volumes": ["root"], "nics": [{ "bridge": "br0" }], "sata_disks": 1, "max_vcpus": 8,
+            "windows": true, "firmware": "uefi", "secure_boot": true, "screen": true, "watchdog": "restart",
+            "boot_order": ["cdrom"], "machine": "pc-q35-7.2", "priority": "high", "autostart": false, "tags": ["old"],
+        });
+        let image = json!({
+            "name": "golden", "kind": "template", "template": template, "size_bytes": 1, "volumes": [], "pools": [],
+            "notes": "", "managed_by": "", "created": 0,
+        });
+        let request: VmFromImage = serde_json::from_value(json!({ "vm": vm })).unwrap();
+        request.vm.with_image(&serde_json::from_value(image).unwrap())
+    }
+
+    #[test]
+    fn a_clone_inherits_hardware_but_no_policy() {
+        let vm = clone(json!({ "name": "web" }));
+
+        let expected = json!({
+            "name": "web", "nics": [{ "bridge": "br0" }], "sata_disks": 255, "max_vcpus": 8, "windows": true,
+            "firmware": "uefi", "secure_boot": true, "screen": true, "watchdog": "restart", "boot_order": ["cdrom"],
+        });
+        assert_eq!(vm, serde_json::from_value::<CreateVm>(expected).unwrap());
+    }
+
+    #[test]
+    fn the_empty_fields_of_a_whole_definition_override_nothing() {
+        let whole: CreateVm = serde_json::from_value(json!({ "name": "web" })).unwrap();
+        assert_eq!(clone(json!(whole)), clone(json!({ "name": "web" })));
+    }
+
+    #[test]
+    fn a_given_default_overrides_the_template() {
+        let vm = clone(json!({
+            "name": "web", "windows": false, "screen": false, "watchdog": "none", "sata_disks": 0, "max_vcpus": 0,
+            "boot_order": [],
+        }));
+
+        assert!(!vm.windows && !vm.screen && vm.boot_order.is_empty(), "{vm:?}");
+        assert_eq!((vm.watchdog, vm.sata_disks, vm.max_vcpus), (GuestWatchdogAction::None, 0, None));
+    }
+
+    #[test]
+    fn a_bios_overrides_uefi_and_its_secure_boot() {
+        for firmware in ["bios", "seabios"] {
+            let vm = clone(json!({ "name": "web", "firmware": firmware }));
+            assert_eq!((vm.firmware(), vm.has_secure_boot(), vm.windows), (Firmware::Bios, false, true), "{firmware}");
         }
     }
 }

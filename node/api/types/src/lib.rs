@@ -60,7 +60,8 @@ mod vm;
 mod vm_definition;
 pub mod vm_file;
 mod vm_limits;
-mod vm_spec;
+mod vm_setting_values;
+mod vm_settings;
 mod volume;
 
 pub use access::{
@@ -149,9 +150,10 @@ pub use vm::{
 };
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_limits::VmLimits;
-pub use vm_spec::{
-    CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT,
-    NicModel, SetVm, VCPUS_DEFAULT, VmPlacementPriority, WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
+pub use vm_setting_values::{CreateNic, DiskBus, Firmware, GuestWatchdogAction, NicModel, VmPlacementPriority};
+pub use vm_settings::{
+    CreateVm, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, PartialVm, SetVm, VCPUS_DEFAULT, VmSettings,
+    WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,

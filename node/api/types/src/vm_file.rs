@@ -1,4 +1,4 @@
-//! Definition of a VM in a TOML file.
+//! Definition of a VM in a TOML file. A file has its own keys and units, and is converted to [`VmSettings`] for use.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,10 +9,10 @@ use serde::{
 use toml::de::{DeTable, DeValue};
 
 use crate::{
-    CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, Protection, SetVmAffinity, VmLimits,
-    VmPlacementPriority,
+    CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, PartialVm, Protection, SetVmAffinity, VmLimits,
+    VmPlacementPriority, VmSettings,
     size::{ByteSizeParseError, memory_mib, rate},
-    vm_spec::is_default,
+    vm_settings::is_default,
 };
 
 /// Largest file read, in bytes.
@@ -148,61 +148,66 @@ pub struct VmSpecFileAffinity {
     pub together_with: Vec<String>,
 }
 
-impl From<VmSpecFile> for CreateVm {
+fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    if is_default(&value) { None } else { Some(value) }
+}
+
+/// An empty list counts as omitted.
+impl From<VmSpecFile> for PartialVm {
     fn from(file: VmSpecFile) -> Self {
         let VmSpecFileAffinity { nodes, labels, apart_from, together_with } = file.place;
-        Self {
-            name: file.name.unwrap_or_default(),
+        let VmSpecFileLimits { iops, disk_bandwidth, net_bandwidth, cpu_weight } = file.limits;
+        let settings = VmSettings {
+            name: file.name,
             memory_mib: file.memory,
             vcpus: file.vcpus,
-            kernel: file.kernel.unwrap_or_default(),
-            initrd: file.initrd.unwrap_or_default(),
-            append: file.append.unwrap_or_default(),
-            nics: file.nic,
-            volumes: file.volumes,
-            screen: file.screen.unwrap_or_default(),
-            discs: file.discs,
-            firmware: file.firmware.unwrap_or_default(),
+            max_memory_mib: file.max_memory,
+            max_vcpus: file.max_vcpus,
+            cpu: file.cpu,
+            machine: file.machine,
+            kernel: file.kernel,
+            initrd: file.initrd,
+            append: file.append,
+            nics: unless_default(file.nic),
+            mtu: None,
+            volumes: unless_default(file.volumes),
+            sata_disks: file.sata_disks,
+            buses: unless_default(file.buses),
+            boot_order: unless_default(file.boot_order),
+            firmware: file.firmware,
             firmware_vars: file.firmware_vars,
             secure_boot: file.secure_boot,
             tpm: file.tpm,
             tpm_state: file.tpm_state,
-            windows: file.windows.unwrap_or_default(),
-            machine: file.machine.unwrap_or_default(),
-            cpu: file.cpu.unwrap_or_default(),
+            windows: file.windows,
+            screen: file.screen,
             hotplug: file.hotplug,
-            max_vcpus: file.max_vcpus,
-            max_memory_mib: file.max_memory,
             rng: file.rng,
             vmgenid: file.vmgenid,
-            watchdog: file.watchdog.unwrap_or_default(),
-            priority: file.priority.unwrap_or_default(),
-            autostart: file.autostart.unwrap_or(true),
-            start: file.start.unwrap_or(true),
-            protection: file.protect.unwrap_or_default(),
-            node: file.node,
-            sata_disks: file.sata_disks.unwrap_or_default(),
-            buses: file.buses,
-            boot_order: file.boot_order,
-            tags: file.tags,
-            notes: file.notes.unwrap_or_default(),
-            managed_by: String::new(),
-            placement: SetVmAffinity { nodes, labels, apart_from, together_with },
-            limits: VmLimits {
-                iops: file.limits.iops,
-                disk_bytes_per_s: file.limits.disk_bandwidth,
-                net_bytes_per_s: file.limits.net_bandwidth,
-                cpu_weight: file.limits.cpu_weight,
-            },
-        }
+            watchdog: file.watchdog,
+            priority: file.priority,
+            autostart: file.autostart,
+            protection: file.protect,
+            placement: unless_default(SetVmAffinity { nodes, labels, apart_from, together_with }),
+            limits: VmLimits { iops, disk_bytes_per_s: disk_bandwidth, net_bytes_per_s: net_bandwidth, cpu_weight },
+            tags: unless_default(file.tags),
+            add_tags: Vec::new(),
+            remove_tags: Vec::new(),
+            notes: file.notes,
+            managed_by: None,
+        };
+        Self { settings, discs: file.discs, start: file.start.unwrap_or(true), node: file.node }
+    }
+}
+
+impl From<VmSpecFile> for CreateVm {
+    fn from(file: VmSpecFile) -> Self {
+        PartialVm::from(file).into()
     }
 }
 
 impl From<CreateVm> for VmSpecFile {
     fn from(vm: CreateVm) -> Self {
-        fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
-            if is_default(&value) { None } else { Some(value) }
-        }
         let SetVmAffinity { nodes, labels, apart_from, together_with } = vm.placement;
         Self {
             name: Some(vm.name),

@@ -3,10 +3,19 @@
 
 mod command_reference_docs;
 mod compat;
+mod vm_settings_docs;
 
 use clap::{Command, CommandFactory, Parser, error::ErrorKind};
 
+use self::compat::json_shape::JsonShape;
 use super::{Cli, CliExit};
+
+/// The top-level keys of a VM file.
+pub(crate) fn vm_file_keys() -> Vec<String> {
+    let shape = JsonShape::of::<pollux_api::vm_file::VmSpecFile>();
+    let JsonShape::Object(fields) = shape else { panic!("{shape:?}") };
+    fields.into_iter().map(|(key, _)| key).collect()
+}
 
 #[test]
 fn cli_is_consistent_and_prints_help() {

@@ -158,12 +158,12 @@ pub fn lockstep_overhead(cost: &LockstepCost) -> String {
     )
 }
 
-fn pending_buses(next: &SetVm) -> Option<String> {
-    if let Some(buses) = &next.buses {
+fn pending_buses(buses: Option<&[DiskBus]>, sata_disks: Option<u8>) -> Option<String> {
+    if let Some(buses) = buses {
         let names: Vec<_> = buses.iter().map(|bus| if *bus == DiskBus::Sata { "sata" } else { "virtio" }).collect();
         return Some(format!("its disks on {}", names.join(",")));
     }
-    match next.sata_disks? {
+    match sata_disks? {
         0 => Some("only virtio disks".to_owned()),
         count => Some(format!("{count} of its disks on SATA")),
     }
@@ -187,30 +187,69 @@ fn pending_file(what: &str, path: &str) -> String {
 /// Changes that a VM gets at its next start.
 #[must_use]
 pub fn pending_changes(next: &SetVm) -> String {
-    let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, screen, .. } = next;
+    let SetVm {
+        memory_mib,
+        vcpus,
+        max_memory_mib,
+        max_vcpus,
+        cpu,
+        machine,
+        kernel,
+        initrd,
+        append,
+        nics,
+        sata_disks,
+        buses,
+        boot_order,
+        hotplug,
+        secure_boot,
+        windows,
+        rng,
+        vmgenid,
+        screen,
+        watchdog,
+        // These do not wait for a start, or only edit other settings.
+        name: _,
+        mtu: _,
+        volumes: _,
+        firmware: _,
+        firmware_vars: _,
+        tpm: _,
+        tpm_state: _,
+        priority: _,
+        autostart: _,
+        protection: _,
+        placement: _,
+        limits: _,
+        tags: _,
+        add_tags: _,
+        remove_tags: _,
+        notes: _,
+        managed_by: _,
+    } = next;
     let all = [
         memory_mib.map(|memory| format!("{} of memory", mib(memory))),
         vcpus.map(|vcpus| format!("{vcpus} vCPUs")),
-        next.max_memory_mib.map(|max| {
+        max_memory_mib.map(|max| {
             if max == 0 { "no memory hot-add".to_owned() } else { format!("room for {} of memory", mib(max)) }
         }),
-        next.max_vcpus.map(|max| if max == 0 { "no vCPU hot-add".to_owned() } else { format!("room for {max} vCPUs") }),
+        max_vcpus.map(|max| if max == 0 { "no vCPU hot-add".to_owned() } else { format!("room for {max} vCPUs") }),
         cpu.as_ref().map(|cpu| format!("CPU model {cpu}")),
         machine.as_ref().map(|machine| format!("machine type {machine}")),
         kernel.as_deref().map(|path| pending_file("kernel", path)),
         initrd.as_deref().map(|path| pending_file("initrd", path)),
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
         nics.as_deref().map(pending_nics),
-        pending_buses(next),
-        next.boot_order.as_deref().map(|devices| match devices {
+        pending_buses(buses.as_deref(), *sata_disks),
+        boot_order.as_deref().map(|devices| match devices {
             [] => "the default boot order".to_owned(),
             devices => format!("the boot order {}", devices.join(",")),
         }),
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
-        next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
-        next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
-        next.rng.map(|has| format!("{} random number generator", if has { "a" } else { "no" })),
-        next.vmgenid.map(|has| format!("{} VM generation ID", if has { "a" } else { "no" })),
+        secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
+        windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
+        rng.map(|has| format!("{} random number generator", if has { "a" } else { "no" })),
+        vmgenid.map(|has| format!("{} VM generation ID", if has { "a" } else { "no" })),
         screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
         watchdog.map(|watchdog| match watchdog {
             GuestWatchdogAction::None => "no watchdog".to_owned(),

@@ -1,6 +1,6 @@
 //! Checks that a volume, an image or a VM could be created, without creating it.
 
-use pollux_api::{ApiError, CloudInit, CreateVm, ErrorCode, PlanVm, VmPlan, VmView};
+use pollux_api::{ApiError, CloudInit, CreateVm, ErrorCode, PartialVm, PlanVm, VmPlan, VmView};
 use pollux_cloud_init::{seed::normalize_user_data, static_addresses::network_config};
 use pollux_http::client::ApiClient;
 use pollux_state::{id::MacAddr, limits::VOLUME_BYTES, validation::check_name};
@@ -50,22 +50,24 @@ pub(crate) async fn check_pools(client: &ApiClient, named: &[String]) -> Result<
 
 /// The request for a new VM, without the volumes that are not available yet.
 struct DryRunRequest {
-    vm: CreateVm,
+    vm: PartialVm,
     lacks_disks: bool,
 }
 
 impl DryRunRequest {
-    fn without_volumes(complete: &CreateVm, is_awaited: impl Fn(&String) -> bool) -> Self {
+    fn without_volumes(complete: &PartialVm, is_awaited: impl Fn(&String) -> bool) -> Self {
         let mut vm = complete.clone();
-        vm.volumes.retain(|volume| !is_awaited(volume));
+        if let Some(volumes) = &mut vm.settings.volumes {
+            volumes.retain(|volume| !is_awaited(volume));
+        }
         vm.discs.retain(|volume| !is_awaited(volume));
-        vm.firmware_vars.take_if(|volume| is_awaited(volume));
-        vm.tpm_state.take_if(|volume| is_awaited(volume));
+        vm.settings.firmware_vars.take_if(|volume| is_awaited(volume));
+        vm.settings.tpm_state.take_if(|volume| is_awaited(volume));
         let lacks_disks = vm != *complete;
         if lacks_disks {
             // Both count the disks.
-            vm.buses.clear();
-            vm.boot_order.clear();
+            vm.settings.buses = None;
+            vm.settings.boot_order = None;
         }
         Self { vm, lacks_disks }
     }
@@ -97,7 +99,7 @@ pub(crate) async fn check_new_vm(
     let planned = match dry_run(client, site, inventory, resource, request).await {
         Ok(plan) => plan.spec,
         // The stand-ins get names that the real VM does not need.
-        Err(error) if error.code == ErrorCode::AlreadyExists && has_stand_ins => vm,
+        Err(error) if error.code == ErrorCode::AlreadyExists && has_stand_ins => vm.into(),
         Err(error) => return Err(error),
     };
     let image = resource.from.as_ref().and_then(|image| inventory.images.get(image));
@@ -114,9 +116,10 @@ async fn dry_run(
     site: &Site,
     inventory: &Inventory,
     resource: &VmResource,
-    DryRunRequest { mut vm, lacks_disks }: DryRunRequest,
+    DryRunRequest { vm, lacks_disks }: DryRunRequest,
 ) -> Result<VmPlan, ApiError> {
     let Some(image_name) = &resource.from else {
+        let vm = CreateVm::from(vm);
         let new_disk = lacks_disks && vm.volumes.is_empty();
         return client.plan_vm(&PlanVm { vm, new_disk, pools: Vec::new(), installer: false }).await;
     };
@@ -131,6 +134,7 @@ async fn dry_run(
 
     // The image has yet to be imported. An empty disk stands in for it, so the cluster does not see the settings for
     // cloud-init.
+    let mut vm = CreateVm::from(vm);
     if let Some(settings) = &resource.cloud_init {
         check_cloud_init(settings, vm.nics.len())?;
     }
@@ -170,7 +174,8 @@ async fn check_replacement(
     DryRunRequest { mut vm, lacks_disks }: DryRunRequest,
     old: &ReplacedVm,
 ) -> Result<(), ApiError> {
-    let name = vm.name.clone();
+    let complete = CreateVm::from(vm.clone());
+    let name = complete.name.clone();
     let resource = &site.vms[&name];
     check_new_name("name", &name)?;
     if let Some(deleted) = resource.named_volumes().find(|volume| old.deleted_volumes.contains(volume)) {
@@ -180,13 +185,13 @@ async fn check_replacement(
 
     // The stand-in is as long as the real name, which must leave room for the names of the volumes.
     let stand_in = format!("{STAND_IN_NAME:x<width$}", width = name.len());
-    vm.name.clone_from(&stand_in);
-    for nic in &mut vm.nics {
+    vm.settings.name = Some(stand_in.clone());
+    for nic in vm.settings.nics.iter_mut().flatten() {
         nic.mac.take_if(|mac| old.vm.nics.iter().any(|old_nic| old_nic.mac.eq_ignore_ascii_case(mac)));
     }
     let old_disk_bytes = old.vm.disks.first().map_or(0, |disk| disk.size_bytes);
-    let is_no_larger = vm.vcpus() <= old.vm.vcpus
-        && vm.memory_mib() <= old.vm.memory_mib
+    let is_no_larger = complete.vcpus() <= old.vm.vcpus
+        && complete.memory_mib() <= old.vm.memory_mib
         && resource.disk_bytes.is_none_or(|bytes| bytes <= old_disk_bytes);
 
     let plan = match dry_run(client, site, inventory, resource, DryRunRequest { vm, lacks_disks }).await {

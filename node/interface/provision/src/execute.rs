@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use futures::{StreamExt as _, stream};
 use pollux_api::{
     AddImage, ApiError, AttachVolume, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode, GrowVolume,
-    ImportExportJobView, ImportImage, SetBackupJob, SetVm, SetVolume, StartVm, StopVm, VmOwnershipPhaseView,
+    ImportExportJobView, ImportImage, PartialVm, SetBackupJob, SetVm, SetVolume, StartVm, StopVm, VmOwnershipPhaseView,
 };
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
@@ -166,8 +166,9 @@ async fn set_serial(client: &ApiClient, volume: &str, serial: &str) -> Result<()
     client.set_volume(volume, &request).await.map(drop)
 }
 
-async fn create_vm(client: &ApiClient, resource: &VmResource, vm: CreateVm) -> Result<(), ApiError> {
-    for (volume, serial) in resource.settings.serials.iter().filter(|(volume, _)| vm.volumes.contains(volume)) {
+async fn create_vm(client: &ApiClient, resource: &VmResource, vm: PartialVm) -> Result<(), ApiError> {
+    let file = &resource.settings;
+    for (volume, serial) in file.serials.iter().filter(|(volume, _)| file.volumes.contains(volume)) {
         let current = client.volume(volume).await?;
         // The cluster is about to refuse a volume of another VM.
         if current.vm.is_none() && current.serial != *serial {
@@ -180,7 +181,7 @@ async fn create_vm(client: &ApiClient, resource: &VmResource, vm: CreateVm) -> R
             let image = client.image(image_name).await?;
             client.vm_from_image(image_name, &resource.to_clone(vm, &image)).await.map(drop)
         }
-        None => client.create_vm(&vm).await.map(drop),
+        None => client.create_vm(&vm.into()).await.map(drop),
     }
 }
 

@@ -71,7 +71,7 @@ impl VmUpdate<'_> {
         let resource = &site.vms[&view.name];
         check_owner(&site.name, &view.managed_by)?;
 
-        let mut wanted = resource.wanted(site, inventory, current)?;
+        let mut wanted = resource.wanted(site, &inventory.images, current)?;
         self.keep_own_tags(&mut wanted);
         step.demand.tags.clone_from(&wanted.tags);
         step.demand.vcpus = wanted.vcpus().saturating_sub(current.vcpus()).into();

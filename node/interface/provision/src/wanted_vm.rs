@@ -1,48 +1,41 @@
 //! Turns the declaration of a VM into the request that creates it, or into the definition that an existing VM should
 //! have.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{
-    ApiError, CloudInit, CreateVm, Firmware, ImageView, NicModel, VmFromImage, VmView, vm_file::VmSpecFile,
+    ApiError, CloudInit, CreateVm, Firmware, GuestWatchdogAction, ImageView, NicModel, PartialVm, VmFromImage,
+    VmSettings, VmView, vm_file::VmSpecFile,
 };
 use pollux_state::{limits::NIC_MTU_DEFAULT, own_volumes::is_named_after, vlan::VlanTrunk};
 use serde_json::{Map, Value};
 
-use crate::{
-    inventory::Inventory,
-    resources::{Site, VmResource},
-};
+use crate::resources::{Site, VmResource};
 
 impl VmResource {
     /// The request for a new VM, without the rules about VMs that do not exist yet.
-    pub(crate) fn to_create(&self, site: &Site, name: &str, exists: impl Fn(&String) -> bool) -> CreateVm {
-        let mut vm = CreateVm { name: name.to_owned(), managed_by: site.name.clone(), ..self.settings.clone().into() };
-        let is_known = |other: &String| exists(other) || !site.vms.contains_key(other);
-        vm.placement.apart_from.retain(is_known);
-        vm.placement.together_with.retain(is_known);
-        self.imply_firmware(&mut vm);
+    pub(crate) fn to_create(&self, site: &Site, name: &str, exists: impl Fn(&String) -> bool) -> PartialVm {
+        let mut vm = PartialVm::from(self.settings.clone());
+        vm.settings.name = Some(name.to_owned());
+        vm.settings.managed_by = Some(site.name.clone());
+        if let Some(placement) = &mut vm.settings.placement {
+            let is_known = |other: &String| exists(other) || !site.vms.contains_key(other);
+            placement.apart_from.retain(is_known);
+            placement.together_with.retain(is_known);
+        }
+        if self.implies_uefi() {
+            vm.settings.firmware = Some(Firmware::Uefi);
+        }
         vm
     }
 
     /// Secure Boot needs UEFI, so a file need not say that.
-    fn imply_firmware(&self, vm: &mut CreateVm) {
-        if self.settings.secure_boot == Some(true) && self.settings.firmware.is_none() {
-            vm.firmware = Firmware::Uefi;
-        }
+    fn implies_uefi(&self) -> bool {
+        self.settings.secure_boot == Some(true) && self.settings.firmware.is_none()
     }
 
-    /// A request cannot tell `bios` from the default, which an image overrides. A complete file has always left the
-    /// choice to a template, and its VMs must not change their firmware.
-    fn insist_on_bios(&self, vm: &mut CreateVm, image: &ImageView) {
-        let may_override = self.only.is_some() || image.template.is_none();
-        if self.settings.firmware == Some(Firmware::Bios) && !vm.windows && may_override {
-            vm.firmware = Firmware::SeaBios;
-        }
-    }
-
-    pub(crate) fn to_clone(&self, mut vm: CreateVm, image: &ImageView) -> VmFromImage {
-        self.insist_on_bios(&mut vm, image);
+    pub(crate) fn to_clone(&self, mut vm: PartialVm, image: &ImageView) -> VmFromImage {
+        vm.insist_on_bios();
         let cloud_init = match &self.cloud_init {
             _ if self.no_cloud_init => None,
             Some(settings) => Some(settings.clone()),
@@ -53,8 +46,13 @@ impl VmResource {
     }
 
     /// The complete definition that an existing VM should have, but for its disks.
-    pub(crate) fn wanted(&self, site: &Site, inventory: &Inventory, current: &CreateVm) -> Result<CreateVm, ApiError> {
-        let image = self.from.as_ref().and_then(|name| inventory.images.get(name));
+    pub(crate) fn wanted(
+        &self,
+        site: &Site,
+        images: &BTreeMap<String, ImageView>,
+        current: &CreateVm,
+    ) -> Result<CreateVm, ApiError> {
+        let image = self.from.as_ref().and_then(|name| images.get(name));
         let is_image_deleted = self.from.is_some() && image.is_none();
 
         let wanted = if let Some(keys) = &self.only {
@@ -65,11 +63,13 @@ impl VmResource {
             self.merge_into(current, &given_keys)?
         } else {
             let mut vm = self.to_create(site, &current.name, |_| true);
-            if let Some(image) = image {
-                self.insist_on_bios(&mut vm, image);
-                vm = vm.with_image(image);
+            if let Some(template) = image.and_then(|image| image.template.as_ref()) {
+                spare_older_clone(&mut vm.settings, template, current);
             }
-            vm
+            match image {
+                Some(image) => vm.with_image(image),
+                None => vm.into(),
+            }
         };
         Ok(resolve(wanted, current))
     }
@@ -101,7 +101,9 @@ impl VmResource {
             nic.model = nic.model.or(old.model);
             nic.mtu = nic.mtu.or(old.mtu);
         }
-        self.imply_firmware(&mut vm);
+        if self.implies_uefi() {
+            vm.firmware = Firmware::Uefi;
+        }
         Ok(vm)
     }
 
@@ -165,6 +167,38 @@ fn fields(file: &VmSpecFile) -> Map<String, Value> {
     without_nulls(serde_json::json!(file)).as_object().cloned().unwrap_or_default()
 }
 
+/// Up to 0.4.0 a clone did not get its template's watchdog, and a file could not turn off what the template had turned
+/// on. An upgrade must not change such a VM, so `declared` yields wherever `current` is as those rules made it.
+fn spare_older_clone(declared: &mut VmSettings, template: &CreateVm, current: &CreateVm) {
+    if current.watchdog == GuestWatchdogAction::None {
+        declared.watchdog.get_or_insert(GuestWatchdogAction::None);
+    }
+    if template.screen && current.screen {
+        declared.screen = Some(true);
+    }
+    if template.windows && current.windows && declared.windows == Some(false) {
+        declared.windows = None;
+    }
+    if current.firmware() == Firmware::Uefi && declared.firmware == Some(Firmware::Bios) {
+        declared.firmware = None;
+    }
+    // A file's initrd counted only beside its own kernel.
+    if declared.kernel.as_deref().is_none_or(str::is_empty) && current.initrd == template.initrd {
+        declared.initrd = None;
+    }
+
+    // A file could only add to the template's count of SATA disks.
+    let inherited = template.inherited_settings();
+    let declares_buses = declared.buses.is_some() || declared.sata_disks.is_some_and(|count| count > 0);
+    let sata_disks = declared.sata_disks.max(inherited.sata_disks);
+    let buses = if declares_buses { declared.buses.clone() } else { inherited.buses };
+    let older = current.clone().with_changes(VmSettings { sata_disks, buses: buses.clone(), ..VmSettings::default() });
+    if (0..current.volumes.len()).all(|position| older.bus(position) == current.bus(position)) {
+        declared.sata_disks = sata_disks;
+        declared.buses = buses;
+    }
+}
+
 /// Fills in the defaults, and what the cluster has chosen, so that an unchanged VM equals its current definition.
 fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
     for (index, nic) in vm.nics.iter_mut().enumerate() {
@@ -180,36 +214,64 @@ fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
     }
     let sorted_tags: BTreeSet<_> = vm.tags.iter().map(|tag| tag.to_lowercase()).collect();
     vm.tags = sorted_tags.into_iter().collect();
+    vm.resolved_for(current)
+}
 
-    // The same firmware can be written in several ways, and the current one is kept.
-    let is_same_firmware = vm.firmware() == current.firmware() && vm.windows == current.windows;
-    let firmware = if is_same_firmware { current.firmware } else { vm.firmware };
-    let keeps_variables = vm.firmware() == Firmware::Uefi && vm.has_secure_boot() == current.has_secure_boot();
-    let firmware_vars = if keeps_variables { vm.firmware_vars.clone().or(current.firmware_vars.clone()) } else { None };
-    let tpm_state = if vm.has_tpm() { vm.tpm_state.clone().or(current.tpm_state.clone()) } else { None };
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
 
-    let or_current = |text: &String, current: &String| if text.is_empty() { current.clone() } else { text.clone() };
-    CreateVm {
-        name: current.name.clone(),
-        memory_mib: Some(vm.memory_mib()),
-        vcpus: Some(vm.vcpus()),
-        screen: vm.has_screen() || !current.discs.is_empty(),
-        firmware,
-        secure_boot: Some(vm.has_secure_boot()),
-        tpm: Some(vm.has_tpm()),
-        firmware_vars,
-        tpm_state,
-        machine: or_current(&vm.machine, &current.machine),
-        cpu: or_current(&vm.cpu, &current.cpu),
-        hotplug: vm.hotplug.or(current.hotplug),
-        rng: vm.rng.or(current.rng),
-        vmgenid: vm.vmgenid.or(current.vmgenid),
-        // An ISO is inserted for a while, and a VM does not change its site.
-        discs: current.discs.clone(),
-        volumes: current.volumes.clone(),
-        managed_by: current.managed_by.clone(),
-        start: true,
-        node: None,
-        ..vm
+    use super::*;
+
+    const TURNED_OFF: &str = "firmware = 'bios'\nwindows = false\nscreen = false\nsata-disks = 0";
+
+    fn template() -> ImageView {
+        let settings = json!({
+            "name": "golden", "volumes": ["root"], "memory_mib": 64, "vcpus": 1, "firmware": "uefi", "windows": true,
+            "secure_boot": false, "tpm": false, "screen": true, "sata_disks": 1, "watchdog": "restart",
+        });
+        let image = json!({
+            "name": "golden", "kind": "template", "template": settings, "size_bytes": 1, "volumes": [], "pools": [],
+            "notes": "", "managed_by": "", "created": 0,
+        });
+        serde_json::from_value(image).unwrap()
+    }
+
+    /// A clone of the template, with `changes`.
+    fn existing(changes: Value) -> CreateVm {
+        template().template.unwrap().with_changes(serde_json::from_value(changes).unwrap())
+    }
+
+    /// The settings that a complete `file` changes in the clone `current`.
+    fn planned(file: &str, current: &CreateVm) -> Value {
+        let settings = VmSpecFile::parse(file).unwrap();
+        let resource = VmResource { settings, from: Some("golden".into()), ..VmResource::default() };
+        let images = BTreeMap::from([("golden".to_owned(), template())]);
+
+        let mut wanted = resource.wanted(&Site::default(), &images, current).unwrap();
+        wanted.set_buses(vec![wanted.bus(0)]);
+        json!(current.changes_to(&wanted))
+    }
+
+    #[test]
+    fn a_clone_from_an_older_version_stays_unchanged() {
+        let older = existing(json!({ "watchdog": "none" }));
+        assert_eq!(planned("", &older), json!({}));
+        assert_eq!(planned(TURNED_OFF, &older), json!({}));
+        assert_eq!(planned("initrd = '/boot/initrd'", &older), json!({}));
+    }
+
+    #[test]
+    fn a_new_clone_stays_unchanged() {
+        assert_eq!(planned("", &existing(json!({}))), json!({}));
+        let turned_off = existing(json!({ "firmware": "bios", "windows": false, "screen": false, "sata_disks": 0 }));
+        assert_eq!(planned(TURNED_OFF, &turned_off), json!({}));
+    }
+
+    #[test]
+    fn a_declared_watchdog_is_enforced() {
+        assert_eq!(planned("watchdog = 'none'", &existing(json!({}))), json!({ "watchdog": "none" }));
+        let older = existing(json!({ "watchdog": "none" }));
+        assert_eq!(planned("watchdog = 'restart'", &older), json!({ "watchdog": "restart" }));
     }
 }

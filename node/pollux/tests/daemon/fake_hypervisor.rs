@@ -330,7 +330,7 @@ impl Guest for DaemonTestFakeGuest {
 
     async fn grow(&self, volume: VolumeId) -> Result<(), ReplicatedGuestError> {
         let disks = self.disks.as_ref().ok_or_else(|| ReplicatedGuestError("there are no disks".into()))?;
-        let size = disks.size(volume)?;
+        let size = disks.size(volume).map_err(ReplicatedGuestError::new)?;
         self.hosts.change(|state| state.grown.push(size));
         Ok(())
     }

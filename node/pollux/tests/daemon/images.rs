@@ -42,8 +42,8 @@ fn vms_are_cloned_from_an_image_in_any_pool_and_outlive_it() {
 #[test]
 fn a_template_passes_on_its_settings_but_not_its_identity() {
     let cluster = TestCluster::with_pool();
-    let content =
-        cluster.vm_with_disk("prepared", "--firmware uefi --tpm --nic br0,vlan=20 --memory 96M --vcpus 2 --tag old");
+    let flags = "--firmware uefi --tpm --nic br0,vlan=20 --memory 96M --vcpus 2 --tag old --watchdog restart";
+    let content = cluster.vm_with_disk("prepared", flags);
     let original = cluster.json("vm show prepared");
     cluster.run("image add golden --vm prepared --yes").success();
     assert!(cluster.names("vm list").is_empty());
@@ -52,5 +52,9 @@ fn a_template_passes_on_its_settings_but_not_its_identity() {
     assert_eq!((&clone["memory_mib"], &clone["vcpus"], &clone["nics"][0]["vlan"]), (&96.into(), &1.into(), &20.into()));
     assert!(clone["firmware"].is_string() && clone["tpm"].is_string() && clone["tags"][0].is_null(), "{clone}");
     assert!(clone["nics"][0]["mac"] != original["nics"][0]["mac"]);
+    assert_eq!(clone["watchdog"], "restart");
     assert!(cluster.volume_content("web") == content);
+
+    let plain = cluster.json("vm create db --from golden --firmware bios --watchdog none --no-cloud-init --no-start");
+    assert!(plain["firmware"].is_null() && plain["watchdog"] != "restart", "{plain}");
 }

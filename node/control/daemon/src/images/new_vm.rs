@@ -40,7 +40,7 @@ impl DaemonApiService {
 
     /// Clones the image's volumes, writes the cloud-init disk (`seed`) if there is one, and creates the VM.
     pub(super) async fn create_vm_from_image(&self, image: &str, request: VmFromImage) -> Result<VmView, ApiError> {
-        let name = request.vm.name.clone();
+        let name = request.vm.settings.name.clone().unwrap_or_default();
         let PlannedVm { vm, volumes, seed, validated } =
             self.plan_from_image(&*self.state().await, image, request).await?;
         self.check_new_vm_startable(&validated).await?;
@@ -66,9 +66,9 @@ impl DaemonApiService {
         request: VmFromImage,
     ) -> Result<PlannedVm, ApiError> {
         let image = find_image(state, name)?;
-        // A template's own settings are lowered to a quota's caps, but the user's are not.
-        let CreateVm { limits, priority, .. } = request.vm;
         let mut vm = request.vm.with_image(&view(state, name, image));
+        // No template passes these on, so they are the user's, which a quota must not lower silently.
+        let CreateVm { limits, priority, .. } = vm;
         check_name_free(state, &vm.name)?;
         // This chooses a host if the request names none. The default pools depend on it.
         self.spread(state, &mut vm, &request.pools).await?;

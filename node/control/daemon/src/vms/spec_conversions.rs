@@ -150,7 +150,15 @@ pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
         protection: request.protection.map(protection_from_api),
         sata_disks: request.sata_disks,
         annotations: (annotations != AnnotationChange::default()).then(|| Box::new(annotations)),
-        ..VmSpecChange::default()
+        // The caller looks these up.
+        disks: None,
+        nics: None,
+        machine: None,
+        cpu: None,
+        ports: None,
+        disk_layout: None,
+        placement: None,
+        expect: None,
     }
 }
 

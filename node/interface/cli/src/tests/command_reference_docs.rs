@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory};
 use crate::Cli;
 
 /// If this environment variable is set, the test regenerates the reference.
-const WRITE: &str = "POLLUX_WRITE_MANUAL";
+pub(super) const WRITE: &str = "POLLUX_WRITE_MANUAL";
 /// Markers before and after the reference.
 const BEGIN: &str = "<!-- verbs: made from the program, see CONTRIBUTING.md -->\n";
 const END: &str = "<!-- end of the verbs -->\n";
@@ -61,7 +61,7 @@ fn entries(command: &Command, name: &str) -> String {
 }
 
 /// Fills lines with words, which may contain spaces and are never broken.
-fn list_item(bullet: &str, words: &[String]) -> String {
+pub(super) fn list_item(bullet: &str, words: &[String]) -> String {
     let mut item = String::new();
     let mut line = bullet.to_owned();
     for word in words {
@@ -80,7 +80,7 @@ fn about(command: &Command) -> String {
 }
 
 /// An argument as it is typed.
-fn syntax(arg: &Arg) -> String {
+pub(super) fn syntax(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("-{short},"));
     let long = arg.get_long().map(|long| format!("--{long}"));
     let value = arg.get_action().takes_values().then(|| value(arg));

@@ -6,17 +6,13 @@ use std::{
 };
 
 use clap::Args;
-use pollux_api::{
-    CreateNic, CreateVm, Firmware, GuestWatchdogAction, PlanVm, Protection, SetVm, SetVmAffinity, VmPlacementPriority,
-    VmView, size::memory_mib, vm_file::VmSpecFile,
-};
+use pollux_api::{CreateVm, Firmware, PartialVm, PlanVm, SetVmAffinity, VmSettings, VmView, vm_file::VmSpecFile};
 
 use super::{
     affinity::AffinityArgs,
     from_image::{VmFromImageArgs, suggest_name},
     installer::IsoInstallPlan,
-    nic_arg::{mtu, nic},
-    protect::ProtectionKind,
+    setting_args::{VmSettingArgs, non_empty},
     spec_file, view, wait,
 };
 use crate::{
@@ -80,82 +76,24 @@ pub(crate) struct CreateVmArgs {
     /// TOML file with the definition of the VM; see below.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Guest memory, in MiB or with a unit [default: 256M; with --iso 2G; with --windows 4G].
-    #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
-    memory: Option<u64>,
-    /// Number of vCPUs [default: 1; with --windows 2].
-    #[arg(long, value_name = "COUNT")]
-    vcpus: Option<u32>,
     #[command(flatten)]
-    maximums: super::grow::VmMaximumArgs,
-    /// Kernel image. Without one, the firmware boots the first volume.
-    #[arg(long, value_name = "PATH")]
-    kernel: Option<PathBuf>,
-    /// Initial RAM disk.
-    #[arg(long, value_name = "PATH")]
-    initrd: Option<PathBuf>,
-    /// Kernel command line.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    append: Option<String>,
-    /// A volume, as the guest's next disk; repeatable. Replaces the volumes of the file.
-    #[arg(long = "volume", value_name = "NAME")]
-    volumes: Vec<String>,
-    /// Put this many of the first disks on SATA, or `all`, for a guest without virtio drivers [default: 0].
-    #[arg(long, value_name = "COUNT", value_parser = sata_disks)]
-    sata_disks: Option<u8>,
-    #[command(flatten)]
-    disk_layout: super::disk_layout_args::DiskLayoutArgs,
-    /// Firmware that boots the first volume: bios or uefi [default: bios].
-    #[arg(long, value_enum, value_name = "FIRMWARE")]
-    firmware: Option<FirmwareKind>,
-    /// Volume for the variables of UEFI firmware [default: a new one, NAME-firmware, in the pools of the first volume].
-    #[arg(long, value_name = "VOLUME")]
-    firmware_vars: Option<String>,
+    settings: VmSettingArgs,
     /// Only boot signed loaders. Implies --firmware uefi.
     #[arg(long)]
     secure_boot: bool,
     /// Add a TPM 2.0.
     #[arg(long)]
     tpm: bool,
-    /// Volume for the state of that TPM [default: a new one, NAME-tpm, in the pools of the first volume].
-    #[arg(long, value_name = "VOLUME")]
-    tpm_state: Option<String>,
     /// Windows preset: UEFI, Secure Boot, a TPM, a screen, a clock in local time, and Hyper-V enlightenments under KVM.
     #[arg(long)]
     windows: bool,
-    /// A NIC on a bridge; repeatable. Replaces the NICs of the file. BRIDGE,vlan=20 puts it in a VLAN;
-    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs; BRIDGE,model=e1000e needs no virtio driver.
-    #[arg(long = "nic", value_name = "BRIDGE[,mac=ADDRESS][,mtu=BYTES]", value_parser = nic)]
-    nics: Vec<CreateNic>,
-    /// MTU in bytes for NICs that do not set one in `--nic`; every node's bridges must support it [default: 1500].
-    #[arg(long, value_name = "BYTES", value_parser = mtu)]
-    mtu: Option<u32>,
-    /// QEMU machine type with its version [default: the newest that all nodes support].
-    #[arg(long)]
-    machine: Option<String>,
-    /// QEMU CPU model, or a level of x86-64: x86-64-v2, x86-64-v3 [default: the highest level that all nodes support].
-    #[arg(long)]
-    cpu: Option<String>,
-    /// Protection against the loss of its host [default: none].
-    #[arg(long, value_enum, value_name = "KIND")]
-    protect: Option<ProtectionKind>,
     /// Node that runs it [default: this node, or the best other one if it does not fit here].
     #[arg(long)]
     node: Option<String>,
     #[command(flatten)]
     place: AffinityArgs,
     #[command(flatten)]
-    limits: super::limit_args::VmLimitArgs,
-    #[command(flatten)]
     first: VmFromImageArgs,
-    /// Restart the VM if its guest hangs. The guest must feed the watchdog, for example with systemd's
-    /// RuntimeWatchdogSec [default: none].
-    #[arg(long, value_enum, value_name = "REACTION")]
-    watchdog: Option<WatchdogActionArg>,
-    /// VMs with a higher priority are placed first when hosts fail or are drained, and start first on a node [default:
-    /// normal].
-    #[arg(long, value_enum, value_name = "RANK")]
-    priority: Option<VmPriorityArg>,
     /// Add a screen, a pointing device and two CD-ROM drives.
     #[arg(long)]
     screen: bool,
@@ -165,9 +103,6 @@ pub(crate) struct CreateVmArgs {
     /// A tag; repeatable, or separated by commas. Replaces the tags of the file.
     #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
     tags: Vec<String>,
-    /// Notes on the VM.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    notes: Option<String>,
     /// Do not start it again automatically after its node's daemon has stopped.
     #[arg(long)]
     no_autostart: bool,
@@ -185,80 +120,12 @@ pub(crate) struct CreateVmArgs {
     timeout: Duration,
 }
 
-/// Firmware that boots a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum FirmwareKind {
-    /// QEMU's BIOS, SeaBIOS. `vm create --windows` turns it into UEFI.
-    Bios,
-    /// UEFI.
-    Uefi,
-    /// The same BIOS, also with --windows.
-    Seabios,
-}
-
-impl From<FirmwareKind> for Firmware {
-    fn from(kind: FirmwareKind) -> Self {
-        match kind {
-            FirmwareKind::Bios => Self::Bios,
-            FirmwareKind::Uefi => Self::Uefi,
-            FirmwareKind::Seabios => Self::SeaBios,
-        }
-    }
-}
-
-/// Parses the number of SATA disks. The daemon limits it to the number of disks.
-pub(super) fn sata_disks(text: &str) -> Result<u8, CliError> {
-    if text.eq_ignore_ascii_case("all") {
-        return Ok(u8::MAX);
-    }
-    text.parse().map_err(|_| CliError::usage("give a number of disks, or `all`"))
-}
-
-/// The reaction to a guest that hangs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum WatchdogActionArg {
-    /// The cluster takes no action.
-    None,
-    /// The VM restarts.
-    Restart,
-}
-
-impl From<WatchdogActionArg> for GuestWatchdogAction {
-    fn from(kind: WatchdogActionArg) -> Self {
-        match kind {
-            WatchdogActionArg::None => Self::None,
-            WatchdogActionArg::Restart => Self::Restart,
-        }
-    }
-}
-
-/// The priority of a VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum VmPriorityArg {
-    /// Before all others.
-    High,
-    /// Before those with a low priority.
-    Normal,
-    /// After all others.
-    Low,
-}
-
-impl From<VmPriorityArg> for VmPlacementPriority {
-    fn from(kind: VmPriorityArg) -> Self {
-        match kind {
-            VmPriorityArg::High => Self::High,
-            VmPriorityArg::Normal => Self::Normal,
-            VmPriorityArg::Low => Self::Low,
-        }
-    }
-}
-
 pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), CliError> {
     let must_run = verb.wait;
     let timeout = verb.timeout;
     let dry_run = verb.dry_run;
     if context.client.is_remote() {
-        spec_file::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
+        verb.settings.refuse_relative_boot_files()?;
     }
 
     let file = match &verb.file {
@@ -272,11 +139,12 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     let image_import = medium.plan(&name)?;
     let installer =
         IsoInstallPlan { isos: medium.isos.clone(), disk_bytes: medium.disk_size, pools: medium.pools.clone() };
-    let mut request = request(verb, file.clone(), &here)?;
+    let given = request(verb, file.clone(), &here)?;
+    let mut request = CreateVm::from(given.clone());
 
     let mut clone = None;
     if let Some(image) = &medium.from {
-        let clone_request = medium.clone_request(&context.client, image, request.clone()).await?;
+        let clone_request = medium.clone_request(&context.client, image, given).await?;
         if dry_run {
             let plan = context.client.plan_vm_from_image(image, &clone_request).await?;
             return show(context.format, &plan, |plan| describe(&name, plan));
@@ -376,74 +244,52 @@ async fn warn_of_blockers(context: &CliContext, vm: &VmView) {
     }
 }
 
-/// Builds the request: flags override the file, which overrides the defaults. Paths in flags are relative to `here`.
-fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<CreateVm, CliError> {
+/// Builds the request: flags override the file. Paths in flags are relative to `here`.
+fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<PartialVm, CliError> {
     if flags.name.is_none() && file.name.is_none() {
         return Err(CliError::usage("the file gives the VM no name")
             .hint("add `name = \"...\"` to it, or put the name after `create`"));
     }
 
-    let path = |flag: Option<PathBuf>, what| flag.map(|path| spec_file::absolute(&here.join(path), what)).transpose();
-    let given_firmware = flags.firmware.map(Firmware::from).or(file.firmware);
-    let vm = CreateVm::from(file).with_changes(SetVm {
+    let placement = SetVmAffinity::from(flags.place);
+    let from_flags = VmSettings {
         name: flags.name,
-        memory_mib: flags.memory,
-        vcpus: flags.vcpus,
-        kernel: path(flags.kernel, "--kernel")?,
-        initrd: path(flags.initrd, "--initrd")?,
-        append: flags.append,
-        nics: non_empty(flags.nics),
-        mtu: flags.mtu,
-        volumes: non_empty(flags.volumes),
         screen: flags.screen.then_some(true),
-        firmware: given_firmware,
-        firmware_vars: flags.firmware_vars,
         secure_boot: flags.secure_boot.then_some(true),
         tpm: flags.tpm.then_some(true),
-        tpm_state: flags.tpm_state,
         windows: flags.windows.then_some(true),
-        machine: flags.machine,
-        cpu: flags.cpu,
         hotplug: flags.no_hotplug.then_some(false),
-        max_vcpus: flags.maximums.max_vcpus,
-        max_memory_mib: flags.maximums.max_memory,
-        limits: flags.limits.into(),
-        watchdog: flags.watchdog.map(GuestWatchdogAction::from),
-        priority: flags.priority.map(VmPlacementPriority::from),
         autostart: flags.no_autostart.then_some(false),
-        protection: flags.protect.map(Protection::from),
-        placement: Some(SetVmAffinity::from(flags.place)).filter(|rules| *rules != SetVmAffinity::default()),
-        sata_disks: flags.sata_disks,
-        buses: flags.disk_layout.buses(),
-        boot_order: flags.disk_layout.boot_order(),
+        placement: if placement == SetVmAffinity::default() { None } else { Some(placement) },
         tags: non_empty(flags.tags),
-        notes: flags.notes,
-        ..SetVm::default()
-    });
-    if let Some(mtu) = flags.mtu
-        && vm.nics.is_empty()
+        ..flags.settings.into_settings(here)?
+    };
+    let mtu = from_flags.mtu;
+
+    let mut vm = PartialVm::from(file);
+    vm.settings = from_flags.over(vm.settings);
+    if let Some(mtu) = mtu
+        && vm.settings.nics.is_none()
     {
         let error = CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none"));
         return Err(error.hint("add one with --nic BRIDGE"));
     }
+    if vm.settings.windows == Some(true) {
+        vm.settings.firmware = Some(firmware_for("--windows", vm.settings.firmware)?);
+    } else if vm.settings.secure_boot == Some(true) {
+        vm.settings.firmware = Some(firmware_for("Secure Boot", vm.settings.firmware)?);
+    }
 
-    let needs_uefi = if vm.windows { Some("--windows") } else { vm.has_secure_boot().then_some("Secure Boot") };
-    let firmware = firmware(given_firmware, needs_uefi)?;
-    // A request cannot tell `bios` from the default, which an image overrides.
-    let overrides_image = flags.first.from.is_some() && given_firmware == Some(Firmware::Bios);
-    let firmware = if overrides_image { Firmware::SeaBios } else { firmware };
-    let discs = if flags.first.isos.is_empty() { vm.discs } else { Vec::new() };
-    Ok(CreateVm { firmware, discs, start: vm.start && !flags.no_start, node: flags.node.or(vm.node), ..vm })
+    if !flags.first.isos.is_empty() {
+        vm.discs.clear();
+    }
+    vm.start = vm.start && !flags.no_start;
+    vm.node = flags.node.or(vm.node);
+    Ok(vm)
 }
 
-/// A repeatable flag that was not given leaves the file's list as it is.
-fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
-    if values.is_empty() { None } else { Some(values) }
-}
-
-/// The firmware that was `given`, or UEFI for the setting that `needs` it.
-fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, CliError> {
-    let Some(needs) = needs else { return Ok(given.unwrap_or_default()) };
+/// The firmware for a setting that `needs` UEFI, unless `seabios` was `given`.
+fn firmware_for(needs: &str, given: Option<Firmware>) -> Result<Firmware, CliError> {
     if given == Some(Firmware::SeaBios) {
         return Ok(Firmware::SeaBios);
     }
@@ -457,10 +303,17 @@ fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, Cl
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use pollux_api::{CreateNic, Protection};
+    use serde_json::json;
+
+    use super::{super::nic_arg::nic, *};
+
+    fn create(flags: &str, file: &str) -> Result<CreateVm, CliError> {
+        given(flags, file).map(CreateVm::from)
+    }
 
     /// The request of `vm create web FLAGS` with this VM file.
-    fn create(flags: &str, file: &str) -> Result<CreateVm, CliError> {
+    fn given(flags: &str, file: &str) -> Result<PartialVm, CliError> {
         let words = ["create", "web"].into_iter().chain(flags.split_whitespace());
         let matches = CreateVmArgs::augment_args(clap::Command::new("create")).get_matches_from(words);
         let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
@@ -482,6 +335,15 @@ mod tests {
         assert_eq!((vm.machine.as_str(), vm.cpu.as_str()), ("", ""), "the cluster chooses");
         assert_eq!(vm.initrd, "/home/me/web.cpio", "relative to the working directory");
         assert_eq!(mtus(&vm), [Some(9000)], "the flag applies to a NIC from the file");
+    }
+
+    #[test]
+    fn a_clone_is_requested_with_exactly_the_given_settings() {
+        let vm = given("--from golden --watchdog none --nic br0 --mtu 9000", "screen = false").unwrap();
+
+        let nics = json!([{ "bridge": "br0", "mtu": 9000 }]);
+        let expected = json!({ "name": "web", "watchdog": "none", "nics": nics, "screen": false, "start": true });
+        assert_eq!(json!(vm), expected);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::{
 use clap::Args;
 use pollux_api::{
     ApiError, CloudInit, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImageKind, ImportExportJobView,
-    ImportVm, NewVmImageSource, VmFromImage, VmView, size::size,
+    ImportVm, NewVmImageSource, PartialVm, VmFromImage, VmView, size::size,
 };
 use pollux_cloud_init::seed::CloudInitSeed;
 use pollux_http::client::ApiClient;
@@ -125,8 +125,9 @@ impl VmFromImageArgs {
         &self,
         client: &ApiClient,
         image: &str,
-        vm: CreateVm,
+        mut vm: PartialVm,
     ) -> Result<VmFromImage, CliError> {
+        vm.insist_on_bios();
         let image = client.image(image).await?;
         let is_cloud_image = image.kind == ImageKind::Disk && !self.no_cloud_init;
         let settings = self.cloud_init(is_cloud_image.then_some(Path::new(&image.name)))?;

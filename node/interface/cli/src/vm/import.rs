@@ -10,7 +10,7 @@ use pollux_provision::disk_upload::{image_tool, source_error};
 use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm};
 use serde::Serialize;
 
-use super::{create::FirmwareKind, from_image::suggest_name, protect::ProtectionKind};
+use super::{from_image::suggest_name, protect::ProtectionKind, setting_args::FirmwareKind};
 use crate::{
     CliContext,
     exit::CliError,

@@ -28,6 +28,7 @@ mod release_from_lost_host;
 mod restore_disk_serials;
 mod screen;
 mod set;
+mod setting_args;
 pub(crate) mod spec_file;
 mod verify_lockstep;
 pub(super) mod view;
@@ -35,8 +36,8 @@ pub(super) mod wait;
 mod why;
 
 pub(crate) use self::{
-    create::{FirmwareKind, VmPriorityArg},
     import::{needs_uefi, note_dropped_settings, printable},
+    setting_args::{FirmwareKind, VmPriorityArg},
 };
 
 use std::time::Duration;

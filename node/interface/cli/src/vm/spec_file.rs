@@ -47,14 +47,6 @@ pub(crate) fn resolve_paths(file: &mut VmSpecFile, base: &Path) -> Result<(), Cl
     Ok(())
 }
 
-/// With `--cluster` a kernel is a file on the hosts, so a path relative to this machine's directory means nothing.
-pub(crate) fn refuse_relative_boot_files(paths: [&Option<impl AsRef<Path>>; 2]) -> Result<(), CliError> {
-    let mut paths = paths.into_iter().flatten().map(AsRef::as_ref);
-    let Some(path) = paths.find(|path| path.is_relative() && *path != Path::new("")) else { return Ok(()) };
-    Err(CliError::usage(format!("{} is a relative path, but --kernel and --initrd are not uploaded", path.display()))
-        .hint("copy the file to the hosts, and give its absolute path there"))
-}
-
 /// Makes a path absolute and drops `.`, without resolving symlinks, which may differ between nodes.
 pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, CliError> {
     let path: PathBuf = std::path::absolute(path)
@@ -83,13 +75,15 @@ mod tests {
     #[test]
     fn a_mistake_is_shown_where_it_is() {
         let failure = parse("name = \"web\"\nmemmory = 512\n").unwrap_err();
-        insta::assert_snapshot!(failure.message, @r"
+        let (place, keys) = failure.message.split_once(", expected one of ").unwrap();
+        insta::assert_snapshot!(place, @r"
         vm.toml does not describe a VM: TOML parse error at line 2, column 1
           |
         2 | memmory = 512
           | ^^^^^^^
-        unknown field `memmory`, expected one of `name`, `memory`, `vcpus`, `max-memory`, `max-vcpus`, `kernel`, `initrd`, `append`, `nic`, `volumes`, `sata-disks`, `buses`, `boot-order`, `serials`, `screen`, `discs`, `firmware`, `firmware-vars`, `secure-boot`, `tpm`, `tpm-state`, `windows`, `machine`, `cpu`, `hotplug`, `rng`, `vmgenid`, `watchdog`, `priority`, `autostart`, `start`, `protect`, `node`, `tags`, `notes`, `place`, `limits`
+        unknown field `memmory`
         ");
+        assert_eq!(keys, format!("`{}`", crate::tests::vm_file_keys().join("`, `")));
 
         let failure = parse("memory = \"lots\"").unwrap_err();
         insta::assert_snapshot!(failure.message, @r#"

@@ -14,7 +14,7 @@ use super::NULLABLE;
 
 /// The structure of a JSON value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum JsonShape {
+pub(crate) enum JsonShape {
     /// Several types are accepted.
     Any,
     Boolean,
@@ -34,7 +34,7 @@ pub(super) enum JsonShape {
 
 impl JsonShape {
     /// The shape of what is read into a `T`.
-    pub(super) fn of<T: DeserializeOwned>() -> Self {
+    pub(crate) fn of<T: DeserializeOwned>() -> Self {
         let mut shape = Self::Any;
         if let Err(error) = T::deserialize(JsonShapeTracer(&mut shape)) {
             panic!("{} has something that is not traced yet: {error}", std::any::type_name::<T>());
@@ -57,7 +57,7 @@ impl JsonShape {
     }
 
     /// An example value with every field set.
-    pub(super) fn example(&self) -> Value {
+    pub(crate) fn example(&self) -> Value {
         match self {
             Self::Any | Self::Number => 1.into(),
             Self::Boolean => true.into(),
@@ -180,8 +180,17 @@ impl<'de> Deserializer<'de> for JsonShapeTracer<'_> {
         visitor.visit_enum(ShapeTracerFirstVariant(self.0, words.iter().map(|word| (*word).to_owned()).collect()))
     }
 
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
+        // A `PartialVm` first reads any object, which reveals nothing, and then checks it as a `CreateVm`.
+        if name != "UnparsedCreateVm" {
+            return self.deserialize_any(visitor);
+        }
+        *self.0 = JsonShape::of::<pollux_api::CreateVm>();
+        visitor.visit_newtype_struct(self.0.example()).map_err(Error::custom)
+    }
+
     forward_to_deserialize_any! {
-        char bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct identifier ignored_any
+        char bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
     }
 }
 

@@ -13,7 +13,7 @@
 
 mod commands;
 mod json_objects;
-mod json_shape;
+pub(super) mod json_shape;
 mod routes;
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
