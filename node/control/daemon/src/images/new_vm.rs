@@ -45,8 +45,9 @@ impl ImageService {
         request: VmFromImage,
     ) -> Result<PlannedVm, ApiError> {
         let image = find_image(state, name)?;
-        let CreateVm { limits: asked_limits, priority: asked_priority, .. } = request.vm;
         let mut vm = request.vm.with_image(&view(state, name, image));
+        // No template passes these on, so they are the user's, which a quota must not lower silently.
+        let CreateVm { limits: asked_limits, priority: asked_priority, .. } = vm;
         check_name_free(state, &vm.name)?;
         // This chooses a host if the request names none. The default pools depend on it.
         self.vms.spread_over_hosts(state, &mut vm, &request.pools).await?;
