@@ -87,7 +87,6 @@ pub enum ProposeError {
     Refused {
         /// The proposal's id.
         id: OpId,
-        /// The reason.
         why: String,
     },
 }

@@ -205,7 +205,6 @@ pub enum RaftRpcError {
 
 /// A failed request to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum LeaderRpcError {
     #[error("no leader is known")]
     NoLeader,

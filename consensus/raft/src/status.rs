@@ -27,13 +27,11 @@ pub enum RaftRole {
 pub struct ConsensusStatus {
     /// This node.
     pub node: NodeId,
-    /// Its role.
     pub role: RaftRole,
     /// The leader, as far as it knows.
     pub leader: Option<NodeId>,
     /// Its current term.
     pub term: u64,
-    /// The voters.
     pub voters: Vec<NodeId>,
     /// Nodes that receive the log without a vote.
     pub learners: Vec<NodeId>,

@@ -45,9 +45,7 @@ pub struct SecretsId(pub u64);
 /// The backup state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backups {
-    /// The repositories.
     pub repositories: Table<RepositoryId, BackupRepository>,
-    /// The jobs.
     pub jobs: Table<BackupJobId, BackupJob>,
     /// The tasks that have not ended. Of each series, also the last one that has, and the last success.
     pub tasks: IndexedTable<BackupTaskId, BackupTask>,
@@ -60,11 +58,9 @@ pub struct Backups {
 /// A place where backups are stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRepository {
-    /// Its ID.
     pub id: RepositoryId,
     /// Unique in the cluster.
     pub name: String,
-    /// Its settings.
     pub settings: RepositorySettings,
     /// The time at which it was added.
     pub added: UnixMs,
@@ -127,11 +123,9 @@ pub struct RepositorySettings {
 /// Backups on a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupJob {
-    /// Its ID.
     pub id: BackupJobId,
     /// Unique in the cluster.
     pub name: String,
-    /// Its settings.
     pub settings: BackupJobSettings,
     /// The due time of its last run, or a later change of its schedule. Only a later run is accepted.
     pub last_due: UnixMs,
@@ -191,9 +185,7 @@ pub struct ProofSettings {
 /// Work on a repository, which outlives the daemon that runs it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTask {
-    /// Its ID.
     pub id: BackupTaskId,
-    /// The repository.
     pub repository: RepositoryId,
     /// The VM, for a backup or its restore test.
     pub vm: Option<VmId>,

@@ -173,9 +173,7 @@ pub struct FaultInjectionPermission {
 pub struct InjectedFault {
     /// The proposal that began it.
     pub id: OpId,
-    /// The node.
     pub node: NodeId,
-    /// Its kind.
     pub kind: FaultKind,
     /// The VM that is killed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -237,16 +235,10 @@ pub enum FaultRefusal {
     AllowedAnew,
     /// The permission is for other nodes.
     #[error("no faults are allowed on {node}; `pollux chaos list` shows the allowed nodes")]
-    OtherNodes {
-        /// The node.
-        node: NodeId,
-    },
+    OtherNodes { node: NodeId },
     /// The permission is for other kinds.
     #[error("{kind} is not among the allowed faults; `pollux chaos list` shows those that are")]
-    OtherKinds {
-        /// The kind.
-        kind: FaultKind,
-    },
+    OtherKinds { kind: FaultKind },
     /// All permitted faults have happened.
     #[error("all faults that {operator} allowed are used up; allow more with `pollux chaos allow`")]
     UsedUp {

@@ -139,19 +139,14 @@ pub enum Command {
     CreateVm {
         /// The specification.
         spec: VmSpec,
-        /// Its home.
         home: NodeId,
         /// Its desired state: running or stopped.
         desired: DesiredVmState,
     },
     /// A user cancels an operation.
-    Cancel {
-        /// The operation.
-        op: OpId,
-    },
+    Cancel { op: OpId },
     /// The target of a completed migration saw the guest's first frame leave.
     HeardAgain {
-        /// The operation.
         op: OpId,
         /// Time without any frame from the guest, in milliseconds since the pause at the source.
         silence_ms: u32,
@@ -159,7 +154,6 @@ pub enum Command {
     /// Remove a node permanently: from here on its ID, certificate and key are refused (safety rule 19). Refused while
     /// it owns a VM or takes part in a migration.
     RemoveNode {
-        /// The node.
         node: NodeId,
         /// The incarnation that the user saw.
         after: Incarnation,
@@ -178,16 +172,12 @@ pub enum Command {
     },
     /// A pool's storage is now attached to `by`, which has checked it: the previous host is dead or was reinstalled.
     AdoptPool {
-        /// The pool.
         pool: PoolId,
         /// Its path on `by`.
         path: String,
     },
     /// Remove a pool without replicas.
-    RemovePool {
-        /// The pool.
-        pool: PoolId,
-    },
+    RemovePool { pool: PoolId },
     /// A new volume with a replica in each of `pools`, all of them in sync. Outcome: [`ApplyOutcome::VolumeCreated`].
     CreateVolume {
         /// Its name, unique in the cluster.
@@ -220,14 +210,12 @@ pub enum Command {
     },
     /// Replace the labels of a node.
     LabelNode {
-        /// The node.
         node: NodeId,
         /// The complete new set.
         labels: BTreeSet<String>,
     },
     /// Drain or undrain a node.
     DrainNode {
-        /// The node.
         node: NodeId,
         /// The user's request; `None`: the node accepts VMs again.
         drain: Option<DrainSpec>,
@@ -241,14 +229,12 @@ pub enum Command {
     },
     /// Put a node into a rack.
     SetRack {
-        /// The node.
         node: NodeId,
         /// The rack; `None`: the node shares its rack with no other.
         rack: Option<String>,
     },
     /// Give a node an additional network link, change it or remove it.
     SetLink {
-        /// The node.
         node: NodeId,
         /// The link's number, from 1.
         number: u8,
@@ -286,7 +272,6 @@ pub enum Command {
     },
     /// `by` starts an import or an export, or starts one again that its previous daemon left unfinished.
     StartJob {
-        /// The job.
         job: OpId,
         /// The daemon that runs it.
         incarnation: Incarnation,
@@ -297,7 +282,6 @@ pub enum Command {
     },
     /// A job of `by` has ended, or was never started.
     EndJob {
-        /// The job.
         job: OpId,
         /// The reason why it failed.
         failure: Option<String>,
@@ -305,16 +289,12 @@ pub enum Command {
     /// Start balancing the hosts. Outcome: [`ApplyOutcome::Accepted`].
     BeginBalance {},
     /// The leader finds no further migration worth making.
-    EndBalance {
-        /// The operation.
-        op: OpId,
-    },
+    EndBalance { op: OpId },
 }
 
 /// The rollback of one volume to a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRollback {
-    /// The volume.
     pub volume: VolumeId,
     /// The generation that the user saw.
     pub expect: Generation,
@@ -495,6 +475,5 @@ impl ApplyOutcome {
 pub struct AppliedEntry {
     /// Index in the log.
     pub index: u64,
-    /// The outcome.
     pub outcome: ApplyOutcome,
 }

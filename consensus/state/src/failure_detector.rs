@@ -62,7 +62,6 @@ impl RaftLogHealth {
 /// The health of a node, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHealth {
-    /// The node.
     pub node: NodeId,
     /// The leader's verdict on it.
     pub verdict: LivenessVerdict,

@@ -63,7 +63,6 @@ pub struct Template {
 pub struct CachedImageVolume {
     /// The image's volume.
     pub of: VolumeId,
-    /// The pool.
     pub pool: PoolId,
     /// The volume as which it was filled. That is part of its file's name.
     pub filled_as: VolumeId,

@@ -95,7 +95,6 @@ pub struct DrainSpec {
 /// A node that is being drained, or has been.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDrain {
-    /// The operation.
     pub op: OpId,
     /// The time at which the drain began.
     pub since: UnixMs,

@@ -80,7 +80,6 @@ pub enum OperationKind {
     /// A VM migrates to another node: live, or only its home if it was stopped at acceptance. Volumes whose
     /// [`crate::volume::StorageMigration`] names this operation migrate ahead of it.
     Migrate {
-        /// The VM.
         vm: VmId,
         /// Its name, kept in case the VM is deleted.
         vm_name: String,
@@ -99,7 +98,6 @@ pub enum OperationKind {
     /// A replica of a volume is replaced by one in another pool, whether or not the volume is in use. The volume has
     /// the progress: [`crate::volume::StorageMigration`].
     MoveVolume {
-        /// The volume.
         volume: VolumeId,
         /// Its name, kept in case the volume is deleted.
         volume_name: String,
@@ -120,14 +118,12 @@ pub enum OperationKind {
     },
     /// A node is drained: its VMs migrate to others, in separate operations.
     Drain {
-        /// The node.
         node: NodeId,
         /// Its name, kept in case the node is removed.
         node_name: String,
     },
     /// A lost replica of a volume is replaced: see [`crate::rebuild`].
     Rebuild {
-        /// The volume.
         volume: VolumeId,
         /// Its name, kept in case the volume is deleted.
         volume_name: String,
@@ -181,7 +177,6 @@ pub struct MigrationOptions {
 /// A volume that migrates with its VM: a new replica on the target replaces another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMigratingWithVm {
-    /// The volume.
     pub volume: VolumeId,
     /// The replica that is removed once the VM has arrived.
     pub from: ReplicaId,
@@ -273,9 +268,7 @@ pub struct MigrationPauseBreakdown {
 /// A rebuild in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rebuild {
-    /// The operation.
     pub op: OpId,
-    /// The volume.
     pub volume: VolumeId,
     /// The lost replica, while it exists.
     pub from: Option<ReplicaId>,

@@ -75,7 +75,6 @@ pub enum PlacementBlockerKind {
 /// A reason why a VM cannot be on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlacementBlocker {
-    /// Its kind.
     pub kind: PlacementBlockerKind,
     /// A human-readable reason.
     pub message: String,
@@ -101,7 +100,6 @@ impl<'a> From<&'a Vm> for VmToPlace<'a> {
 /// One VM that moves to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedMigration {
-    /// The VM.
     pub vm: VmId,
     /// The source node.
     pub from: NodeId,

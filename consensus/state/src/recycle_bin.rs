@@ -28,7 +28,6 @@ pub struct RecycleBin {
 pub struct Deleted<T> {
     /// The time of the deletion.
     pub at: UnixMs,
-    /// The object.
     pub object: T,
 }
 

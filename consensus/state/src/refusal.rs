@@ -61,7 +61,6 @@ pub enum Refusal {
     /// The VM is at another generation: it was changed in the meantime.
     #[error("VM {vm} has generation {current} ({phase}), not {expected}: it was changed in the meantime")]
     Generation {
-        /// The VM.
         vm: String,
         /// The value that the proposer knew.
         expected: Generation,
@@ -74,11 +73,9 @@ pub enum Refusal {
     #[error("{by} may not do this to VM {vm}: {why}")]
     #[serde(rename = "NotYours")]
     NotPermitted {
-        /// The VM.
         vm: String,
         /// The node that proposed it.
         by: NodeId,
-        /// The reason.
         why: String,
         /// The VM's generation now.
         current: Generation,
@@ -90,7 +87,6 @@ pub enum Refusal {
         "VM {vm}: {claimed} is not the current incarnation of its node ({current}): its daemon has restarted since"
     )]
     StaleIncarnation {
-        /// The VM.
         vm: String,
         /// The incarnation that the proposal named.
         claimed: Owner,
@@ -107,7 +103,6 @@ pub enum Refusal {
     )]
     #[serde(rename = "AnotherLife")]
     IncarnationChanged {
-        /// The node.
         node: String,
         /// The incarnation that it claims to follow.
         after: Incarnation,
@@ -117,7 +112,6 @@ pub enum Refusal {
     /// The VM's phase does not allow it.
     #[error("VM {vm}: {why}")]
     WrongPhase {
-        /// The VM.
         vm: String,
         /// The reason, with the remedy.
         why: String,
@@ -131,7 +125,6 @@ pub enum Refusal {
     Full {
         /// The kind of object.
         what: String,
-        /// The limit.
         limit: u64,
     },
     /// The operation has ended.
@@ -146,7 +139,6 @@ pub enum Refusal {
     /// The node cannot be removed.
     #[error("node {node} cannot be removed: {why}")]
     NodeInUse {
-        /// The node.
         node: String,
         /// The reason, with the remedy.
         why: String,
@@ -159,12 +151,7 @@ pub enum Refusal {
     NoSuchVolume(String),
     /// The volume has no such replica.
     #[error("volume {volume} has no {replica}; `pollux volume show {volume}` lists its replicas")]
-    NoSuchReplica {
-        /// The volume.
-        volume: String,
-        /// The replica.
-        replica: ReplicaId,
-    },
+    NoSuchReplica { volume: String, replica: ReplicaId },
     /// The pool cannot be removed.
     #[error("pool {pool} cannot be removed: {why}")]
     PoolInUse {
@@ -179,7 +166,6 @@ pub enum Refusal {
          try again"
     )]
     VolumeGeneration {
-        /// The volume.
         volume: String,
         /// The value that the proposer knew.
         expected: Generation,
@@ -192,7 +178,6 @@ pub enum Refusal {
          check them and try again"
     )]
     VolumeVersion {
-        /// The volume.
         volume: String,
         /// The value that the proposer knew.
         expected: u64,
@@ -202,7 +187,6 @@ pub enum Refusal {
     /// Only the volume's writer may propose this.
     #[error("{by} may not report this about volume {volume}: {why}")]
     NotTheWriter {
-        /// The volume.
         volume: String,
         /// The node that proposed it.
         by: NodeId,
@@ -212,7 +196,6 @@ pub enum Refusal {
     /// The volume's state does not allow it.
     #[error("volume {volume}: {why}")]
     Volume {
-        /// The volume.
         volume: String,
         /// The reason, with the remedy.
         why: String,
@@ -223,7 +206,6 @@ pub enum Refusal {
          install the version that the others run"
     )]
     TooOld {
-        /// The node.
         node: String,
         /// The level that its daemon understands.
         level: u32,

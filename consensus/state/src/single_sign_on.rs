@@ -19,7 +19,6 @@ pub const USER_SUFFIX: &str = "@sso";
 /// Sign-in through an OpenID provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SingleSignOn {
-    /// The provider.
     pub provider: OidcProvider,
     /// In the order in which they were added.
     pub groups: Vec<GroupRole>,
@@ -52,7 +51,6 @@ pub struct OidcProvider {
 pub struct GroupRole {
     /// The group, as the provider names it.
     pub group: String,
-    /// Their role.
     pub role: AccessRole,
     /// Its limits.
     pub scope: AccessScope,

@@ -12,7 +12,6 @@ use crate::{
 
 /// An invalid VLAN ID or trunk. The texts reach the replicated state in refusals, so they must not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum VlanValidationError {
     #[error("{0:?} is no VLAN; give {min} to {max}", min = VLANS.start(), max = VLANS.end())]
     Invalid(String),

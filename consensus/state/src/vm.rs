@@ -354,13 +354,9 @@ pub enum VmOwnershipPhase {
         cause: VmStopCause,
     },
     /// `owner` alone may run it. Its QEMU may still be starting.
-    Running {
-        /// The owner.
-        owner: Owner,
-    },
+    Running { owner: Owner },
     /// `from` runs it while `to` copies it.
     Moving {
-        /// The operation.
         op: OpId,
         /// The source.
         from: Owner,
@@ -370,7 +366,6 @@ pub enum VmOwnershipPhase {
     /// `to` owns it: it has every byte but has not reported yet that the guest runs. `from` keeps its copy, paused and
     /// complete.
     Arriving {
-        /// The operation.
         op: OpId,
         /// The source.
         from: Owner,

@@ -39,7 +39,6 @@ use crate::{
 pub struct Pool {
     /// Minted when it was added, never reused.
     pub id: PoolId,
-    /// Its node.
     pub node: NodeId,
     /// Unique on its node.
     pub name: String,
@@ -118,7 +117,6 @@ fn is_zero(count: &u8) -> bool {
 /// The decision to roll a replica back to the last epoch of its VM (safety rule 13).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRewindDecision {
-    /// The replica.
     pub replica: ReplicaId,
     /// The generation of its undo journal. Other journals are discarded.
     pub generation: Generation,
@@ -144,7 +142,6 @@ pub struct VolumeSnapshot {
 /// One copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// The pool.
     pub pool: PoolId,
     /// Its node has created it. If such a replica is missing, it is lost. It is never recreated under the same ID, or
     /// an empty replica would pass for one that holds acknowledged writes.
@@ -168,7 +165,6 @@ pub struct Replica {
 pub struct OfflineVolumeHold {
     /// The incarnation that holds it.
     pub owner: Owner,
-    /// The purpose.
     pub purpose: VolumeHoldPurpose,
     /// The time at which that began.
     pub since: UnixMs,
@@ -219,7 +215,6 @@ impl VolumeHoldPurpose {
 /// The migration of a replica to another pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageMigration {
-    /// The operation.
     pub op: OpId,
     /// The old replica.
     pub from: ReplicaId,

@@ -17,7 +17,6 @@ const WORD_BITS: u64 = u64::BITS as u64;
 /// The source of a volume's data, and the progress of the restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRestore {
-    /// The repository.
     pub repository: RepositoryId,
     /// The backup's ID.
     pub backup: u64,

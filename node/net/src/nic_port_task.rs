@@ -44,7 +44,6 @@ const COMMANDS_MAX: usize = 16;
 /// Identifies a NIC.
 #[derive(Debug, Clone, Copy)]
 pub struct NicPortConfig {
-    /// The VM.
     pub vm: VmId,
     /// Its number in the VM, from 0.
     pub nic: u8,
@@ -63,10 +62,7 @@ pub enum NicPortExitReason {
     QemuClosed,
     /// The wire failed otherwise.
     #[error("the NIC's wire failed")]
-    Socket {
-        /// The cause.
-        source: Arc<io::Error>,
-    },
+    Socket { source: Arc<io::Error> },
     /// The task was dropped with its runtime, or panicked.
     #[error("the port's task ended unexpectedly")]
     Lost,

@@ -59,7 +59,6 @@ pub(crate) enum TapAttachmentStatus {
 
 /// There is no TAP; nothing of it was left behind.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum TapCreateError {
     /// The name does not fit.
     #[error("'{name}' is not a valid interface name: 1 to {max} bytes, no '/' and no white space", max = NAME_BYTES_MAX)]

@@ -14,7 +14,6 @@ use crate::{
 
 /// The reason why frames of a guest do not leave its host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum UplinkProblem {
     /// The bridge has guests only.
     #[error("its bridge {bridge} has no uplink")]
@@ -38,7 +37,6 @@ pub enum UplinkProblem {
 
 /// Why a bridge cannot carry a NIC's VLANs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum VlanProblem {
     /// It would pass all frames to all ports.
     #[error("its bridge {bridge} does not filter VLANs")]

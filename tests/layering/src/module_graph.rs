@@ -7,7 +7,8 @@ use std::{
 };
 
 use syn::{
-    Attribute, GenericArgument, ItemFn, ItemMod, ItemUse, PathArguments, Type, UseTree,
+    Attribute, GenericArgument, Ident, ImplItemFn, Item, ItemConst, ItemEnum, ItemFn, ItemMod, ItemStruct, ItemTrait,
+    ItemType, ItemUse, PathArguments, Signature, Type, UseTree, Visibility,
     visit::{self, Visit},
 };
 
@@ -21,6 +22,8 @@ pub struct ModuleViolations {
     pub cycles: BTreeSet<Vec<String>>,
     /// Modules that have a `Result` whose error is a `String` or a `&str`.
     pub string_errors: BTreeSet<String>,
+    /// Public types, traits, functions and constants without a doc comment.
+    pub undocumented: BTreeSet<String>,
 }
 
 /// Parses the library in `src`.
@@ -32,13 +35,15 @@ pub fn inspect(src: &Path) -> ModuleViolations {
     let mut reader = ModuleGraphBuilder { folder: src.to_owned(), ..ModuleGraphBuilder::default() };
     reader.read(&src.join("lib.rs"));
     let string_errors = std::mem::take(&mut reader.string_errors);
+    let undocumented = std::mem::take(&mut reader.undocumented);
     let uses = reader.into_graph();
     let reached: ModuleGraph = uses.keys().map(|module| (module.clone(), reachable_from(module, &uses))).collect();
     let cycle = |(module, there): (&String, &BTreeSet<String>)| -> Vec<String> {
         let leads_back = |other: &&String| reached.get(*other).is_some_and(|back| back.contains(module));
         there.iter().filter(leads_back).cloned().collect()
     };
-    ModuleViolations { cycles: reached.iter().map(cycle).filter(|cycle| !cycle.is_empty()).collect(), string_errors }
+    let cycles = reached.iter().map(cycle).filter(|cycle| !cycle.is_empty()).collect();
+    ModuleViolations { cycles, string_errors, undocumented }
 }
 
 fn reachable_from(module: &str, uses: &ModuleGraph) -> BTreeSet<String> {
@@ -70,6 +75,7 @@ struct ModuleGraphBuilder {
     /// Each path into this package, after the module that uses it.
     references: Vec<(Vec<String>, Vec<String>)>,
     string_errors: BTreeSet<String>,
+    undocumented: BTreeSet<String>,
 }
 
 impl ModuleGraphBuilder {
@@ -77,7 +83,7 @@ impl ModuleGraphBuilder {
         let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let source = syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         if let [name] = &self.current[..]
-            && source.items.iter().all(|item| matches!(item, syn::Item::Mod(_)))
+            && source.items.iter().all(|item| matches!(item, Item::Mod(_)))
         {
             self.groups.insert(name.clone());
         }
@@ -99,6 +105,14 @@ impl ModuleGraphBuilder {
         uses
     }
 
+    fn check_documented(&mut self, visibility: &Visibility, attributes: &[Attribute], name: &Ident) {
+        let is_public = matches!(visibility, Visibility::Public(_));
+        let is_documented = attributes.iter().any(|attribute| attribute.path().is_ident("doc"));
+        if is_public && !is_documented && !is_test(attributes) {
+            self.undocumented.insert(format!("{}::{name}", self.current.join("::")));
+        }
+    }
+
     /// Notes a path that the current module names, if it leads into this package.
     fn record_path(&mut self, path: &[String]) {
         let mut resolved = match path.first().map(String::as_str) {
@@ -118,6 +132,24 @@ impl ModuleGraphBuilder {
 }
 
 impl<'ast> Visit<'ast> for ModuleGraphBuilder {
+    fn visit_item(&mut self, item: &'ast Item) {
+        if let Item::Struct(ItemStruct { vis, attrs, ident, .. })
+        | Item::Enum(ItemEnum { vis, attrs, ident, .. })
+        | Item::Trait(ItemTrait { vis, attrs, ident, .. })
+        | Item::Type(ItemType { vis, attrs, ident, .. })
+        | Item::Const(ItemConst { vis, attrs, ident, .. })
+        | Item::Fn(ItemFn { vis, attrs, sig: Signature { ident, .. }, .. }) = item
+        {
+            self.check_documented(vis, attrs, ident);
+        }
+        visit::visit_item(self, item);
+    }
+
+    fn visit_impl_item_fn(&mut self, method: &'ast ImplItemFn) {
+        self.check_documented(&method.vis, &method.attrs, &method.sig.ident);
+        visit::visit_impl_item_fn(self, method);
+    }
+
     fn visit_item_mod(&mut self, module: &'ast ItemMod) {
         if is_test(&module.attrs) {
             return;
@@ -180,26 +212,26 @@ fn is_string(ty: &Type) -> bool {
 }
 
 fn is_test(attributes: &[Attribute]) -> bool {
-    attributes
-        .iter()
-        .any(|it| it.path().is_ident("cfg") && it.parse_args::<syn::Path>().is_ok_and(|of| of.is_ident("test")))
+    attributes.iter().any(|attribute| {
+        attribute.path().is_ident("cfg") && attribute.parse_args::<syn::Path>().is_ok_and(|of| of.is_ident("test"))
+    })
 }
 
 /// Flattens an import into the path and local name of each item.
 fn flatten(tree: &UseTree, prefix: &mut Vec<String>, paths: &mut Vec<(Vec<String>, String)>) {
-    let mut add = |last: &syn::Ident, name: &syn::Ident| {
+    let mut add = |last: &Ident, name: &Ident| {
         let path = prefix.iter().cloned().chain([last.to_string()]).collect();
         paths.push((path, name.to_string()));
     };
     match tree {
-        UseTree::Name(it) => add(&it.ident, &it.ident),
-        UseTree::Rename(it) => add(&it.ident, &it.rename),
+        UseTree::Name(name) => add(&name.ident, &name.ident),
+        UseTree::Rename(rename) => add(&rename.ident, &rename.rename),
         UseTree::Glob(_) => paths.push((prefix.clone(), String::new())),
-        UseTree::Path(it) => {
-            prefix.push(it.ident.to_string());
-            flatten(&it.tree, prefix, paths);
+        UseTree::Path(path) => {
+            prefix.push(path.ident.to_string());
+            flatten(&path.tree, prefix, paths);
             prefix.pop();
         }
-        UseTree::Group(it) => it.items.iter().for_each(|tree| flatten(tree, prefix, paths)),
+        UseTree::Group(group) => group.items.iter().for_each(|tree| flatten(tree, prefix, paths)),
     }
 }

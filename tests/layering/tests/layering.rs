@@ -137,11 +137,12 @@ fn architecture_doc_lists_every_package() {
 }
 
 #[test]
-fn modules_have_no_new_cycles_and_no_string_errors() {
+fn modules_have_no_new_cycles_string_errors_or_undocumented_items() {
     let with_modules = packages().into_iter().filter(|package| package.src.join("lib.rs").exists());
     let found = with_modules.flat_map(|package| {
         let found = inspect(&package.src);
         assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
+        assert!(found.undocumented.is_empty(), "{}: document {:?}", package.name, found.undocumented);
         found.cycles.into_iter().map(move |cycle| (package.name.clone(), cycle))
     });
     let rule = "move what both sides of a cycle need into a module below them";
@@ -189,6 +190,20 @@ fn string_errors_are_found_outside_tests() {
         #[cfg(test)] mod tests { fn f() -> Result<(), String> {} }";
     fs::write(package.path().join("lib.rs"), source).unwrap();
     assert_eq!(Vec::from_iter(inspect(package.path()).string_errors), ["borrowed", "owned"]);
+}
+
+#[test]
+fn public_items_need_a_doc_comment_but_their_fields_do_not() {
+    let package = tempfile::tempdir().unwrap();
+    let source = "
+        mod disks {
+            /// A disk.
+            pub struct Disk { pub name: String }
+            impl Disk { pub fn grow(&self) {} fn private(&self) {} }
+            pub enum Bus {}
+        }";
+    fs::write(package.path().join("lib.rs"), source).unwrap();
+    assert_eq!(Vec::from_iter(inspect(package.path()).undocumented), ["disks::Bus", "disks::grow"]);
 }
 
 /// A file that its `main.rs` does not name would never be compiled, and its tests would never run.

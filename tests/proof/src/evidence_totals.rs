@@ -42,7 +42,6 @@ pub struct SoakTotalsPerWorkKind<'a> {
 /// The evidence of one commit.
 #[derive(Clone, Copy, Debug)]
 pub struct EvidenceTotalsPerCommit<'a> {
-    /// The commit.
     pub commit: &'a str,
     /// Level of its log.
     pub level: u32,

@@ -7,7 +7,6 @@ use std::fmt;
 pub struct SimFailure {
     /// The simulation, as the command line names it.
     pub(crate) simulation: &'static str,
-    /// Its seed.
     pub seed: u64,
     /// Events until the failure; simulated milliseconds in the cluster simulation.
     pub steps: u64,

@@ -41,7 +41,6 @@ pub struct SeedSweepReport {
 /// A seed that broke a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedSeed {
-    /// The seed.
     pub seed: u64,
     /// The rule, and what broke it.
     pub what: String,

@@ -11,7 +11,6 @@ pub const KERNEL_OPTIONS: &str = include_str!("../../../deploy/guest/kernel-opti
 /// The boot files of the small guest.
 #[derive(Clone, Debug)]
 pub struct TestGuestBootFiles {
-    /// The kernel.
     pub kernel: PathBuf,
     /// The initial RAM disk.
     pub initrd: PathBuf,

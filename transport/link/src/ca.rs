@@ -31,7 +31,6 @@ pub const CA_KEY_FILE: &str = "authority.pem";
 
 /// The CA cannot be created, read or written, or refuses to sign.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum ClusterCaError {
     /// This node does not hold it.
     #[error("this node does not hold the cluster's CA key ({} does not exist)", .0.display())]

@@ -75,7 +75,6 @@ pub struct QuicEndpointOptions {
     pub freebind: bool,
     /// The identity of this node.
     pub identity: NodeTlsIdentity,
-    /// The limits.
     pub limits: QuicEndpointLimits,
     /// New addresses of peers that have moved, by their old ones.
     pub moved: BTreeMap<SocketAddr, SocketAddr>,

@@ -14,12 +14,7 @@ use crate::{service_trait::RpcErrorReply, stream::PeerLinkStreamError, tls::TlsC
 pub enum EndpointBindError {
     /// The address is in use, or not an address of this host.
     #[error("cannot listen on {address} (UDP)")]
-    Socket {
-        /// The address.
-        address: SocketAddr,
-        /// The cause.
-        source: io::Error,
-    },
+    Socket { address: SocketAddr, source: io::Error },
     /// The identity cannot be used for TLS.
     #[error(transparent)]
     Tls(#[from] TlsConfigBuildError),
@@ -27,7 +22,6 @@ pub enum EndpointBindError {
 
 /// A connection could not be opened. Nothing was sent over it.
 #[derive(Debug, Clone, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DialError {
     /// Nobody answered.
     #[error("no response from {address} (UDP, waited {waited:?}): is pollux running there, and is the port open?")]
@@ -72,7 +66,6 @@ pub enum DialError {
 
 /// A call ended without an answer.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum RpcCallError {
     /// Definitely not executed: it was never sent completely.
     #[error("call {method} did not reach {node}")]
@@ -154,7 +147,6 @@ pub enum RpcUnknownOutcomeReason {
 
 /// A session could not be opened. The service at the other side may have seen it begin and end, unless it was refused.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum PeerSessionOpenError {
     /// There is no connection.
     #[error("session {kind} did not reach {node}")]

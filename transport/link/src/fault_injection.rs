@@ -55,7 +55,6 @@ pub struct LinkFault {
     pub kind: LinkFaultKind,
     /// The addresses at which these peers listen. They send from there, too.
     pub peers: BTreeSet<SocketAddr>,
-    /// The direction.
     pub direction: LinkFaultDirection,
     /// The time at which it ends.
     pub until: Instant,

@@ -19,7 +19,6 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 
 /// The identity cannot be used, read or written.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum NodeIdentityError {
     /// This node has none.
     #[error("this node has no identity yet ({} does not exist): create a cluster or join one", .0.display())]

@@ -55,7 +55,6 @@ pub struct JoinedNode {
 
 /// The node was not admitted.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum ClusterJoinError {
     /// The token is for another name.
     #[error("the token was issued for a node named {expected:?}, not {found:?}: ask for one with the right name")]

@@ -29,9 +29,7 @@ pub enum TrafficClass {
 /// The peer, according to its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerifiedPeer {
-    /// The node.
     pub node: NodeId,
-    /// Its role.
     pub role: PeerMembershipRole,
     /// The source address of this connection; the node may listen on another one.
     pub address: SocketAddr,

@@ -20,10 +20,7 @@ use crate::limits::{self, EncodedSizeLimit};
 pub enum WireEncodeError {
     /// The encoding would exceed the limit of its class.
     #[error("the encoding would exceed {limit_bytes} bytes, the limit of this kind of message")]
-    TooLarge {
-        /// The limit.
-        limit_bytes: usize,
-    },
+    TooLarge { limit_bytes: usize },
     /// The type has no encoding: a sequence without a length, or a `Serialize` that failed.
     #[error("the value has no encoding")]
     Unencodable,
@@ -31,7 +28,6 @@ pub enum WireEncodeError {
 
 /// The bytes do not encode a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum WireDecodeError {
     /// The message exceeds the limit of its class.
     #[error("{found_bytes} bytes, but the limit for this kind of message is {limit_bytes}")]

@@ -156,7 +156,6 @@ impl FromStr for MacAddr {
 /// One incarnation of one node's daemon, which may own a VM (safety rule 1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner {
-    /// The node.
     pub node: NodeId,
     /// The incarnation of its daemon.
     pub incarnation: Incarnation,

@@ -25,7 +25,6 @@ pub type Sha256 = fn(&[u8]) -> [u8; 32];
 /// The fields of a token. Its holder can join once, under this name, until it expires.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenFields {
-    /// The cluster.
     pub cluster: ClusterId,
     /// SHA-256 of the cluster CA's certificate.
     pub ca_fingerprint: [u8; 32],

@@ -65,7 +65,6 @@ pub struct PageStreamPosition {
 
 /// The bytes are not a frame, or must not be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum PageFrameError {
     /// No frame starts here.
     #[error("the bytes are not a page frame")]

@@ -92,7 +92,6 @@ pub enum RaftStoreError {
     /// The directory could not be created.
     #[error("cannot create the directory {path} for the log: {reason}")]
     Directory {
-        /// Its path.
         path: PathBuf,
         /// The operating system's error.
         reason: String,

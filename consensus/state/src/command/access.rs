@@ -19,7 +19,6 @@ use crate::{
 pub enum AccessCommand {
     /// A new user.
     AddUser {
-        /// Their name.
         name: String,
         /// Their rights.
         role: AccessRole,
@@ -31,7 +30,6 @@ pub enum AccessCommand {
     },
     /// Change a user's role.
     SetRole {
-        /// Their name.
         name: String,
         /// Their rights.
         role: AccessRole,
@@ -41,16 +39,12 @@ pub enum AccessCommand {
     },
     /// Replace a user's key, revoking the old one.
     SetKey {
-        /// Their name.
         name: String,
         /// SHA-256 of the secret in it.
         key: [u8; 32],
     },
     /// Remove a user.
-    RemoveUser {
-        /// Their name.
-        name: String,
-    },
+    RemoveUser { name: String },
     /// The CA certificate for the nodes' HTTPS APIs. The first one is kept, because user keys pin it.
     OfferAuthority {
         /// As DER.
@@ -96,7 +90,6 @@ pub enum AccessCommand {
     },
     /// Set the quota of a tag. VMs and volumes that exceed it stay.
     SetQuota {
-        /// The tag.
         tag: String,
         /// `None` removes it.
         quota: Option<Box<Quota>>,

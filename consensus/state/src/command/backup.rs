@@ -21,15 +21,9 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum BackupCommand {
     /// Add a repository that `by` has opened.
-    AddRepository {
-        /// Its name.
-        name: String,
-        /// Its settings.
-        settings: RepositorySettings,
-    },
+    AddRepository { name: String, settings: RepositorySettings },
     /// Replace the settings of a repository.
     ChangeRepository {
-        /// The repository.
         repository: RepositoryId,
         /// The settings that the proposer saw.
         expect: Box<RepositorySettings>,
@@ -37,74 +31,49 @@ pub enum BackupCommand {
         settings: RepositorySettings,
     },
     /// Forget a repository and its tasks. Its backups stay.
-    RemoveRepository {
-        /// The repository.
-        repository: RepositoryId,
-    },
+    RemoveRepository { repository: RepositoryId },
     /// Create a job.
-    CreateBackupJob {
-        /// Its name.
-        name: String,
-        /// Its settings.
-        settings: BackupJobSettings,
-    },
+    CreateBackupJob { name: String, settings: BackupJobSettings },
     /// Replace the settings of a job.
     ChangeBackupJob {
-        /// The job.
         job: BackupJobId,
         /// The new settings.
         settings: BackupJobSettings,
     },
     /// Delete a job and its tasks. Its backups stay.
-    DeleteBackupJob {
-        /// The job.
-        job: BackupJobId,
-    },
+    DeleteBackupJob { job: BackupJobId },
     /// Queue a backup of each VM of a job, unless an earlier one has not ended.
     BeginBackupRun {
-        /// The job.
         job: BackupJobId,
         /// The scheduled time, which is accepted once. `None`: a user asks for a run.
         due: Option<UnixMs>,
     },
     /// Queue a task without a job. Outcome: [`crate::ApplyOutcome::TaskQueued`].
     QueueBackupTask {
-        /// The repository.
         repository: RepositoryId,
         /// The VM. A backup needs one.
         vm: Option<VmId>,
-        /// The work.
         work: BackupWork,
     },
     /// Queue a failed task again, unless a later one of its series exists.
-    RetryBackupTask {
-        /// The task.
-        task: BackupTaskId,
-    },
+    RetryBackupTask { task: BackupTaskId },
     /// `by` begins an attempt at a task.
     ClaimBackupTask {
-        /// The task.
         task: BackupTaskId,
         /// The daemon that runs it.
         incarnation: Incarnation,
     },
     /// The runner of a task reports its result.
     EndBackupTask {
-        /// The task.
         task: BackupTaskId,
         /// The daemon that ran it.
         incarnation: Incarnation,
-        /// The result.
         result: BackupTaskResult,
     },
     /// A user cancels a task.
-    CancelBackupTask {
-        /// The task.
-        task: BackupTaskId,
-    },
+    CancelBackupTask { task: BackupTaskId },
     /// Like [`crate::Command::CreateVolume`], for a volume whose data comes from a backup.
     RestoreVolume {
-        /// Its name.
         name: String,
         /// In bytes.
         size: u64,
@@ -115,7 +84,6 @@ pub enum BackupCommand {
     },
     /// The writer of a volume has put these units on stable storage.
     RecordRestored {
-        /// The volume.
         volume: VolumeId,
         /// The generation under which it writes.
         generation: Generation,
@@ -128,7 +96,6 @@ pub enum BackupCommand {
     RestoreVm {
         /// The specification.
         spec: Box<VmSpec>,
-        /// Its home.
         home: NodeId,
         /// Its desired state.
         desired: DesiredVmState,
@@ -137,7 +104,6 @@ pub enum BackupCommand {
     },
     /// Add backups that `by` has found in a repository to its inventory.
     AdoptBackups {
-        /// The repository.
         repository: RepositoryId,
         /// The version that the inventory had before the repository was listed.
         expect: u64,
@@ -146,21 +112,18 @@ pub enum BackupCommand {
     },
     /// Remove backups from a repository's inventory, because they are being deleted or are given up.
     ForgetBackups {
-        /// The repository.
         repository: RepositoryId,
         /// The IDs of the backups.
         backups: Vec<u64>,
     },
     /// Record the damage that `by` has found in a repository.
     RecordRepositoryDamage {
-        /// The repository.
         repository: RepositoryId,
         /// `None`: a verification has passed.
         damage: Option<RepositoryDamage>,
     },
     /// Set back the schedule of a job whose last run is in the future by the clock of `by`.
     RewindBackupJob {
-        /// The job.
         job: BackupJobId,
         /// The due time of that run.
         expect: UnixMs,

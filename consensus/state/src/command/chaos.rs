@@ -31,7 +31,6 @@ pub enum ChaosCommand {
     BeginFault {
         /// The permission that it relies on.
         permission: OpId,
-        /// The kind.
         kind: FaultKind,
         /// Its length in milliseconds, from the time of the proposal on.
         ms: u64,

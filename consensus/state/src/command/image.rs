@@ -17,7 +17,6 @@ use crate::{
 pub enum ImageCommand {
     /// Make volumes read-only, as a new image.
     AddImage {
-        /// Its name.
         name: String,
         /// Its volumes: one that is unattached, or some of those of `vm`.
         volumes: Vec<AttachedDisk>,
@@ -30,10 +29,7 @@ pub enum ImageCommand {
         uefi: Option<ImageUefi>,
     },
     /// Delete an image with its volumes. Its clones do not depend on it.
-    DeleteImage {
-        /// Its name.
-        name: String,
-    },
+    DeleteImage { name: String },
     /// Create a volume as a clone of an image's.
     CloneImage {
         /// The image's volume. Each of the pools has a replica or a cached copy of it.

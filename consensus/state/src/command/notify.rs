@@ -15,7 +15,6 @@ use crate::{backup::SecretsId, notifications::NotifyTarget};
 pub enum NotifyCommand {
     /// Add a channel. It gets only later events.
     AddChannel {
-        /// Its name.
         name: String,
         /// Its address.
         target: NotifyTarget,
@@ -25,7 +24,6 @@ pub enum NotifyCommand {
     },
     /// Take the secret of a channel from before there were such files out of the state.
     MoveSecret {
-        /// Its name.
         name: String,
         /// Its address without the secret.
         target: NotifyTarget,
@@ -33,10 +31,7 @@ pub enum NotifyCommand {
         secret: SecretsId,
     },
     /// Remove a channel.
-    RemoveChannel {
-        /// Its name.
-        name: String,
-    },
+    RemoveChannel { name: String },
     /// The leader reports that problems have begun or ended. Each change becomes one event.
     RecordProblems {
         /// The descriptions of new problems, by key.

@@ -14,21 +14,16 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum RecycleBinCommand {
     /// Like [`crate::VmCommand::DeleteVm`], but it can be undone.
-    RecycleVm {
-        /// The VM.
-        vm: VmId,
-    },
+    RecycleVm { vm: VmId },
     /// Like [`crate::VolumeCommand::DeleteVolume`], but it can be undone, unless the volume is a snapshot or
     /// incomplete.
     RecycleVolume {
-        /// The volume.
         volume: VolumeId,
         /// The generation that the user saw.
         expect: Generation,
     },
     /// Bring a VM back, stopped. Its volumes must exist and be unattached; it does without its ISOs.
     UndeleteVm {
-        /// The VM.
         vm: VmId,
         /// Its name from now on.
         name: String,
@@ -39,7 +34,6 @@ pub enum RecycleBinCommand {
     },
     /// Bring a volume back.
     UndeleteVolume {
-        /// The volume.
         volume: VolumeId,
         /// Its name from now on.
         name: String,

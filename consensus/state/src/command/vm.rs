@@ -21,7 +21,6 @@ use crate::{
 pub enum VmCommand {
     /// A user wants the VM running or stopped. `home` moves it, which is possible only while it is stopped.
     SetDesired {
-        /// The VM.
         vm: VmId,
         /// The state that the user wants.
         desired: DesiredVmState,
@@ -29,14 +28,10 @@ pub enum VmCommand {
         home: Option<NodeId>,
     },
     /// Delete a stopped VM.
-    DeleteVm {
-        /// The VM.
-        vm: VmId,
-    },
+    DeleteVm { vm: VmId },
     /// `by` boots the VM: generation + 1. Allowed on its home, if its desired state is running and it is either stopped
     /// or owned by an earlier incarnation of `by`. A migration in progress then fails.
     Claim {
-        /// The VM.
         vm: VmId,
         /// The generation the claimant knows.
         expect: Generation,
@@ -47,7 +42,6 @@ pub enum VmCommand {
     /// generation + 1. A migration in progress then fails. After a failed takeover, the previous owner's node resumes
     /// in the same way.
     Continue {
-        /// The VM.
         vm: VmId,
         /// The current generation, at which the guest was left.
         expect: Generation,
@@ -58,7 +52,6 @@ pub enum VmCommand {
     /// for a failure. A guest's power-off also sets the desired state to stopped. While the VM is arriving, its owner
     /// is the target: the migration then fails, and the source's older copy is not used.
     Release {
-        /// The VM.
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
@@ -71,7 +64,6 @@ pub enum VmCommand {
     /// [`crate::limits::MIGRATIONS_PER_NODE_MAX`] active migrations: live, or only its home if it is stopped. The
     /// proposal's ID becomes the operation's. Outcome: [`super::ApplyOutcome::Accepted`].
     BeginMove {
-        /// The VM.
         vm: VmId,
         /// The generation the user saw.
         expect: Generation,
@@ -85,7 +77,6 @@ pub enum VmCommand {
     },
     /// The target has every byte and requests ownership: generation + 1.
     Switchover {
-        /// The VM.
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
@@ -96,7 +87,6 @@ pub enum VmCommand {
     },
     /// The target runs the guest: the migration is complete. The generation stays.
     Arrived {
-        /// The VM.
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
@@ -109,30 +99,25 @@ pub enum VmCommand {
     /// later incarnation of the target, whose copy died with the earlier one. If a secondary proposes it after a failed
     /// takeover, the generation stays, and the previous owner's node may [`Self::Continue`].
     GiveBack {
-        /// The VM.
         vm: VmId,
         /// The operation it belongs to, or the pair.
         op: OpId,
         /// The generation after its switchover or takeover.
         expect: Generation,
-        /// The reason.
         reason: String,
     },
     /// Abort the migration; the source remains the owner. Proposed by source or target.
     AbortMove {
-        /// The VM.
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
         /// The generation both know.
         expect: Generation,
-        /// The reason.
         reason: String,
     },
     /// A named operator declares dead a target that stopped responding after the switchover: the source may run the VM
     /// again, generation + 1.
     TakeBack {
-        /// The VM.
         vm: VmId,
         /// The generation the operator saw.
         expect: Generation,
@@ -143,7 +128,6 @@ pub enum VmCommand {
     /// generation + 1. Its desired state becomes stopped, and a person decides where to start it next. The leader
     /// accepts this only while it considers that host's daemon dead.
     ReleaseLost {
-        /// The VM.
         vm: VmId,
         /// The generation the operator saw.
         expect: Generation,
@@ -152,9 +136,7 @@ pub enum VmCommand {
     },
     /// Set the VM's protection mode.
     Protect {
-        /// The VM.
         vm: VmId,
-        /// The protection.
         protection: Protection,
         /// Limits to lockstep.
         #[serde(rename = "terms", default)]
@@ -163,7 +145,6 @@ pub enum VmCommand {
     /// The leader gives a VM a secondary for lockstep, which begins to copy it. The proposal's id becomes the pair's.
     /// If a secondary protects the VM, `to` becomes its successor.
     BeginPair {
-        /// The VM.
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
@@ -173,7 +154,6 @@ pub enum VmCommand {
     /// The secondary has a complete epoch, and the owner holds the guest's output since then: generation + 1. From here
     /// on no output leaves before the secondary has its epoch, and the secondary may take over.
     Paired {
-        /// The VM.
         vm: VmId,
         /// The pair.
         op: OpId,
@@ -182,7 +162,6 @@ pub enum VmCommand {
     },
     /// The secondary continues with the VM from the last epoch that it acknowledged: generation + 1.
     TakeOver {
-        /// The VM.
         vm: VmId,
         /// The pair.
         op: OpId,
@@ -190,26 +169,22 @@ pub enum VmCommand {
         expect: Generation,
         /// The secondary's incarnation.
         incarnation: Incarnation,
-        /// The reason.
         reason: String,
     },
     /// The owner continues alone: generation + 1 if the VM was protected. The secondary may end the pair, too, before
     /// the VM is protected, and later if it has lost its copy: the VM can then be started elsewhere.
     EndPair {
-        /// The VM.
         vm: VmId,
         /// The pair.
         op: OpId,
         /// The generation both know.
         expect: Generation,
-        /// The reason.
         reason: String,
     },
     /// The guest is paused, all its output is released, and both secondary and successor have its complete state: the
     /// successor assumes its role, generation + 1. Proposed by the owner. The proposal's ID becomes that of the new
     /// pair, which protects immediately.
     Regroup {
-        /// The VM.
         vm: VmId,
         /// The succession.
         op: OpId,
@@ -218,19 +193,16 @@ pub enum VmCommand {
     },
     /// Abort the succession; the pair stays as it is. Proposed by the owner or the successor.
     CallOff {
-        /// The VM.
         vm: VmId,
         /// The succession.
         op: OpId,
         /// The generation both know.
         expect: Generation,
-        /// The reason.
         reason: String,
     },
     /// The secondary must leave, and the leader finds no successor: the owner should end the pair. A secondary that
     /// does not protect yet is dropped immediately, in favour of a node with retained memory of the guest.
     DismissSecondary {
-        /// The VM.
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
@@ -238,7 +210,6 @@ pub enum VmCommand {
     /// The owner of a protected VM runs it under a lease from here on (safety rule 6). After a takeover every new owner
     /// proposes this once the guest runs; the previous one then discards its copy.
     Leased {
-        /// The VM.
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
@@ -249,7 +220,6 @@ pub enum VmCommand {
     /// on `to`. The generation rises by one if the VM had an owner. The leader accepts this only once all leases that
     /// it granted to the owner have expired.
     Restart {
-        /// The VM.
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
@@ -263,28 +233,20 @@ pub enum VmCommand {
     },
     /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
     Place {
-        /// The VM.
         vm: VmId,
         /// The affinity rules.
         placement: AffinityRules,
     },
     /// A user changes the VM's specification. The current run keeps the settings that it began with.
-    ChangeVm {
-        /// The VM.
-        vm: VmId,
-        /// The change.
-        change: VmSpecChange,
-    },
+    ChangeVm { vm: VmId, change: VmSpecChange },
     /// A user wants the VM to reboot: this run ends and the next begins.
     Reboot {
-        /// The VM.
         vm: VmId,
         /// Pull the plug instead of pressing the power button.
         force: bool,
     },
     /// The owner reports that the guest's watchdog has expired. The VM restarts as by a forced [`Self::Reboot`].
     Hung {
-        /// The VM.
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
@@ -293,30 +255,25 @@ pub enum VmCommand {
     },
     /// Add a device. If the VM is running, its owner proposes this and then hotplugs the device.
     Plug {
-        /// The VM.
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
         /// The owner's incarnation.
         incarnation: Incarnation,
-        /// The device.
         device: HotpluggableDevice,
     },
     /// Remove a device. If the VM is running, its owner proposes this after the guest has released the device.
     Unplug {
-        /// The VM.
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
         /// The owner's incarnation.
         incarnation: Incarnation,
-        /// The device.
         device: HotpluggableDevice,
     },
     /// `by`, which took over or restarted the VM of a failed host, has seen output from the guest. Informational only,
     /// so it compares no generation.
     Survived {
-        /// The VM.
         vm: VmId,
         /// The breakdown of the outage.
         parts: OutageBreakdown,

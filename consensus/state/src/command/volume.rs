@@ -19,7 +19,6 @@ pub enum VolumeCommand {
     /// The volume's writer, with writes paused, takes a snapshot: a volume whose replicas start as copies. Outcome:
     /// [`super::ApplyOutcome::VolumeCreated`].
     Snapshot {
-        /// The volume.
         volume: VolumeId,
         /// The writer's generation.
         expect: Generation,
@@ -49,51 +48,35 @@ pub enum VolumeCommand {
     },
     /// Delete an unused volume, with all of its data.
     DeleteVolume {
-        /// The volume.
         volume: VolumeId,
         /// The generation that the user saw: it differs if the volume was used since then.
         expect: Generation,
     },
     /// Grow a volume; its nodes see this and extend their replicas. A volume in use can grow from level 4 on.
     GrowVolume {
-        /// The volume.
         volume: VolumeId,
         /// The new size in bytes, larger than the current one.
         size: u64,
     },
     /// Change the tags of an unattached volume, or the site that manages it.
-    AnnotateVolume {
-        /// The volume.
-        volume: VolumeId,
-        /// The change.
-        change: crate::annotations::AnnotationChange,
-    },
+    AnnotateVolume { volume: VolumeId, change: crate::annotations::AnnotationChange },
     /// Set the serial number that guests see. No VM may run with the volume.
     SetSerial {
-        /// The volume.
         volume: VolumeId,
         /// The new serial number.
         serial: String,
     },
     /// Rename a volume.
     RenameVolume {
-        /// The volume.
         volume: VolumeId,
         /// The new name.
         name: String,
     },
     /// `by` created a replica in one of its pools, or found that a failed one works again.
-    ReplicaMade {
-        /// The volume.
-        volume: VolumeId,
-        /// The replica.
-        replica: ReplicaId,
-    },
+    ReplicaMade { volume: VolumeId, replica: ReplicaId },
     /// `by` cannot create or use a replica in one of its pools.
     ReplicaFailed {
-        /// The volume.
         volume: VolumeId,
-        /// The replica.
         replica: ReplicaId,
         /// A human-readable reason.
         reason: String,
@@ -101,18 +84,14 @@ pub enum VolumeCommand {
     /// Add a replica, outside the set until the writer has copied everything. Outcome:
     /// [`super::ApplyOutcome::ReplicaAdded`].
     AddReplica {
-        /// The volume.
         volume: VolumeId,
-        /// The pool.
         pool: PoolId,
         /// The version of the set that the user saw.
         version: u64,
     },
     /// Delete a replica, with all of its data. Never the last of the set.
     RemoveReplica {
-        /// The volume.
         volume: VolumeId,
-        /// The replica.
         replica: ReplicaId,
         /// The version of the set that the user saw.
         version: u64,
@@ -120,9 +99,7 @@ pub enum VolumeCommand {
     /// An operator declares the nodes or disks of the in-sync set permanently lost: a stale replica becomes the only
     /// one, and all others are dropped. Outcome: [`super::ApplyOutcome::Set`].
     AcceptReplica {
-        /// The volume.
         volume: VolumeId,
-        /// The replica.
         replica: ReplicaId,
         /// The volume's generation that the operator saw.
         expect: Generation,
@@ -134,9 +111,7 @@ pub enum VolumeCommand {
     /// The writer removes a replica from the set: version + 1. The version rises even if the replica was not in the
     /// set, which voids a pending `JoinSet` of unknown outcome. Outcome: [`super::ApplyOutcome::Set`].
     LeaveSet {
-        /// The volume.
         volume: VolumeId,
-        /// The replica.
         replica: ReplicaId,
         /// The volume's generation at which the writer writes.
         generation: Generation,
@@ -148,9 +123,7 @@ pub enum VolumeCommand {
     /// The writer reports that a replica has every acknowledged write; it is in the set from here on: version + 1.
     /// Outcome: [`super::ApplyOutcome::Set`].
     JoinSet {
-        /// The volume.
         volume: VolumeId,
-        /// The replica.
         replica: ReplicaId,
         /// The volume's generation at which the writer writes.
         generation: Generation,
@@ -159,9 +132,7 @@ pub enum VolumeCommand {
     },
     /// Attach a volume to a stopped VM: the volume's generation + 1.
     AttachVolume {
-        /// The VM.
         vm: VmId,
-        /// The volume.
         volume: VolumeId,
         /// The volume's generation that the user saw.
         expect: Generation,
@@ -170,9 +141,7 @@ pub enum VolumeCommand {
     },
     /// Detach a volume from a stopped VM: the volume's generation + 1.
     DetachVolume {
-        /// The VM.
         vm: VmId,
-        /// The volume.
         volume: VolumeId,
         /// The volume's generation that the user saw.
         expect: Generation,
@@ -180,18 +149,15 @@ pub enum VolumeCommand {
     /// `by` takes a volume to work on it while no VM runs with it: generation + 1. Outcome:
     /// [`super::ApplyOutcome::Owned`].
     HoldVolume {
-        /// The volume.
         volume: VolumeId,
         /// The volume's generation as `by` knows it.
         expect: Generation,
         /// The incarnation of `by`; must be the current one.
         incarnation: Incarnation,
-        /// The purpose.
         purpose: VolumeHoldPurpose,
     },
     /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::ApplyOutcome::Owned`].
     DropVolume {
-        /// The volume.
         volume: VolumeId,
         /// The generation that the hold made.
         expect: Generation,
@@ -201,7 +167,6 @@ pub enum VolumeCommand {
     /// Replace `from` by a new replica in `pool`. The proposal's id becomes the operation's. Outcome:
     /// [`super::ApplyOutcome::Accepted`].
     BeginVolumeMove {
-        /// The volume.
         volume: VolumeId,
         /// The replica that is replaced.
         from: ReplicaId,
@@ -217,7 +182,6 @@ pub enum VolumeCommand {
     },
     /// The writer has compared the new replica of a storage migration with another one of the set.
     Compared {
-        /// The volume.
         volume: VolumeId,
         /// The operation it belongs to.
         op: OpId,
@@ -230,9 +194,7 @@ pub enum VolumeCommand {
     },
     /// Remove the old replica of a storage migration: version + 1. The proposer has waited for the retention time.
     EndVolumeMove {
-        /// The volume.
         volume: VolumeId,
-        /// The operation.
         op: OpId,
         /// The set's version as the proposer knows it.
         version: u64,
@@ -240,7 +202,6 @@ pub enum VolumeCommand {
     /// Rebuild a lost replica in `pool`. The proposal's id becomes the operation's. Outcome:
     /// [`super::ApplyOutcome::Accepted`].
     BeginRebuild {
-        /// The volume.
         volume: VolumeId,
         /// The lost replica; `None`: one of [`crate::volume::Volume::missing_replicas`].
         from: Option<ReplicaId>,
@@ -251,14 +212,12 @@ pub enum VolumeCommand {
     },
     /// The leader gives up a rebuild, and its new replica is removed.
     AbortRebuild {
-        /// The operation.
         op: OpId,
         /// A human-readable reason.
         reason: String,
     },
     /// Add replicas, and make the resulting number the one that the volume should have.
     SetReplicaCount {
-        /// The volume.
         volume: VolumeId,
         /// The pools of the new replicas, if any.
         pools: BTreeSet<PoolId>,
@@ -267,7 +226,6 @@ pub enum VolumeCommand {
     },
     /// The writer reports the result of a scrub or a verification.
     ReportMismatch {
-        /// The volume.
         volume: VolumeId,
         /// The volume's generation at which the writer writes.
         generation: Generation,

@@ -75,7 +75,6 @@ pub enum ResponseStaleness {
 /// A view with its `ETag`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ETagged<T> {
-    /// The view.
     pub view: T,
     tag: Option<header::HeaderValue>,
 }

@@ -51,7 +51,6 @@ pub struct NodeUrl {
 
 /// A text that is not the address of a node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum NodeUrlParseError {
     #[error("{0:?} is not an address such as https://n1.example.org:{port}", port = WEB_PORT)]
     Malformed(String),

@@ -40,9 +40,7 @@ pub enum ApiServeError {
     Io {
         /// The operation.
         action: &'static str,
-        /// The path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },

@@ -24,7 +24,6 @@ pub enum OidcError {
     Unreachable {
         /// The address.
         url: String,
-        /// The cause.
         source: Box<ureq::Error>,
     },
     /// An unexpected response.
@@ -32,7 +31,6 @@ pub enum OidcError {
     BadResponse {
         /// The address.
         url: String,
-        /// The reason.
         why: String,
     },
     /// The provider has another name than the settings give it.

@@ -41,7 +41,6 @@ pub enum ConsoleFrame {
     Output {
         /// Position of the first byte.
         at: u64,
-        /// The bytes.
         bytes: Bytes,
     },
     /// A console event.

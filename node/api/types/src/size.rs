@@ -2,7 +2,6 @@
 
 /// A text that is not a valid amount of bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ByteSizeParseError {
     #[error("{0} is not a size; write it as 512M, 10G or 1.5T (powers of 1024)")]
     InvalidSize(String),

@@ -53,7 +53,6 @@ const KERNEL_THREAD: u64 = 0x0020_0000;
 
 /// The group could not be made or emptied.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum CgroupError {
     /// The host has no cgroup2 mount.
     #[error("no cgroup2 hierarchy is mounted on this host; `mount -t cgroup2 none /sys/fs/cgroup`")]
@@ -71,7 +70,6 @@ pub enum CgroupError {
 
 /// The controllers for limits could not be enabled.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum CgroupControllerError {
     #[error(
         "VMs have no resource limits: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \

@@ -22,9 +22,7 @@ use crate::{CgroupError, VmCgroup, VmCgroupTree};
 /// The program that keeps a file open: any that does not read its standard input.
 #[derive(Debug, Clone)]
 pub struct MemoryHolderCommand {
-    /// The program.
     pub program: PathBuf,
-    /// Its arguments.
     pub arguments: Vec<OsString>,
 }
 

@@ -19,7 +19,6 @@ pub enum LabError {
     /// Unsuitable directory.
     #[error("the lab's directory {dir} {why}")]
     BadDir {
-        /// The directory.
         dir: PathBuf,
         /// The fault, and its remedy.
         why: &'static str,
@@ -43,7 +42,6 @@ pub enum LabError {
     /// No such node or namespace in it.
     #[error("the lab '{lab}' has no '{host}'; it has {}", .hosts.join(", "))]
     NoHost {
-        /// The lab.
         lab: String,
         /// The name asked for.
         host: String,
@@ -61,7 +59,6 @@ pub enum LabError {
     /// The daemon is already running.
     #[error("the daemon of {node} is already running, as process {pid}")]
     Running {
-        /// The node.
         node: String,
         /// The daemon's process.
         pid: i32,
@@ -76,16 +73,11 @@ pub enum LabError {
     },
     /// The daemon does not run.
     #[error("the daemon of {node} is not running; start it: `pollux lab start {node}`")]
-    NotRunning {
-        /// The node.
-        node: String,
-    },
+    NotRunning { node: String },
     /// The daemon exited unexpectedly.
     #[error("the daemon of {node} exited unexpectedly; {log} ends with:\n{tail}")]
     DaemonExited {
-        /// The node.
         node: String,
-        /// Its log.
         log: PathBuf,
         /// The log's last lines.
         tail: String,
@@ -108,7 +100,6 @@ pub enum LabError {
     /// A program is missing.
     #[error("`{program}` is needed and not installed; install the package {package}")]
     MissingProgram {
-        /// The program.
         program: String,
         /// The Debian package that has it.
         package: &'static str,

@@ -51,11 +51,8 @@ pub struct LabTeardownGuard {
 /// The state of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabStatus {
-    /// Its name.
     pub name: LabName,
-    /// Its directory.
     pub dir: PathBuf,
-    /// Its nodes.
     pub nodes: Vec<LabNodeStatus>,
     /// Directions of cables that are cut, such as `n1>n2`, and unplugged ports, such as `n1/uplink`.
     pub cuts: Vec<String>,
@@ -64,13 +61,11 @@ pub struct LabStatus {
 /// One node of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabNodeStatus {
-    /// Its name.
     pub name: String,
     /// The address on which its daemon listens.
     pub address: SocketAddrV4,
     /// Its network namespace.
     pub namespace: String,
-    /// Its directory.
     pub dir: PathBuf,
     /// The state of its daemon.
     pub daemon: LabDaemonState,

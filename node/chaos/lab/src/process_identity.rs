@@ -29,15 +29,9 @@ pub struct PidWithStartTime {
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum LabDaemonState {
     /// It runs.
-    Running {
-        /// Its PID.
-        pid: i32,
-    },
+    Running { pid: i32 },
     /// It is paused.
-    Paused {
-        /// Its PID.
-        pid: i32,
-    },
+    Paused { pid: i32 },
     /// It ended, was killed, or was never started.
     Stopped,
 }

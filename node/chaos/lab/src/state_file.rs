@@ -22,7 +22,6 @@ const VERSION: u8 = 1;
 /// The configuration of a lab.
 #[derive(Debug, Clone)]
 pub struct LabConfig {
-    /// Its name.
     pub name: LabName,
     /// Number of nodes: n1, n2, ...
     pub nodes: u8,

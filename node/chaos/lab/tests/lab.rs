@@ -1,5 +1,4 @@
 //! Tests the network, faults and cleanup with labs that run `sleep` instead of a daemon. Needs root.
-#![allow(missing_docs)]
 
 use std::{
     fs, io,

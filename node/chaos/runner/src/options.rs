@@ -80,7 +80,6 @@ pub enum ChaosRunSetupError {
     /// The scenario file cannot be read.
     #[error("cannot read {path}")]
     Unreadable {
-        /// Its path.
         path: PathBuf,
         /// The kernel's error.
         #[source]
@@ -89,7 +88,6 @@ pub enum ChaosRunSetupError {
     /// The file is not a valid scenario.
     #[error("{path}, line {}: {}", .error.line, .error.what)]
     InvalidScenario {
-        /// Its path.
         path: PathBuf,
         /// The error in it.
         error: ScenarioParseError,

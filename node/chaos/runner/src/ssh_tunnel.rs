@@ -33,17 +33,13 @@ pub enum ChaosSshTunnelError {
     /// `ssh` exited.
     #[error("`ssh {host}` failed: {stderr}")]
     Refused {
-        /// The host.
         host: String,
         /// The last line of its standard error.
         stderr: String,
     },
     /// It neither exited nor forwarded the socket.
     #[error("`ssh {host}` did not connect in time")]
-    Timeout {
-        /// The host.
-        host: String,
-    },
+    Timeout { host: String },
 }
 
 /// A forwarded socket, closed on drop or when this process is killed.

@@ -8,7 +8,6 @@ use tokio::task::JoinError;
 
 /// A request to a VM on this node failed. The caller names the VM.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum VmRequestError {
     #[error("it is no longer running on this node")]
     Gone,

@@ -105,7 +105,6 @@ impl KeptGuestInfo {
 /// The parameters of a machine.
 #[derive(Debug, Clone)]
 pub struct GuestLaunchRequest {
-    /// The VM.
     pub vm: VmId,
     /// The specification.
     pub spec: VmSpec,

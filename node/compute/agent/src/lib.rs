@@ -74,7 +74,6 @@ pub struct VmActorSharedContext {
     pub me: Owner,
     /// Creates machines.
     pub host: Arc<dyn hypervisor_traits::GuestLauncher>,
-    /// The log.
     pub log: Arc<dyn ReplicatedLog>,
     /// Connections to other nodes.
     pub endpoint: QuicEndpoint,

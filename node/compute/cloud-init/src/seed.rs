@@ -42,7 +42,6 @@ pub struct CloudInitSeed {
 
 /// A setting is invalid.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum SeedError {
     #[error("it is larger than {} KiB", USER_DATA_BYTES_MAX >> 10)]
     TooLarge,

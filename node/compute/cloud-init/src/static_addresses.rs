@@ -8,7 +8,6 @@ use serde_json::{Map, Value, json};
 
 /// The addresses of a NIC are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum AddressError {
     #[error("{0:?} is not valid; write it as 192.0.2.20/24,gw=192.0.2.1,dns=192.0.2.53,search=example.com, or as dhcp")]
     Syntax(String),

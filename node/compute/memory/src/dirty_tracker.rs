@@ -34,7 +34,6 @@ const UNREGISTER_BYTES: usize = 256 << 20;
 
 /// The tracking of a QEMU's writes failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DirtyTrackingError {
     /// The kernel cannot do it.
     #[error("process {pid}: its writes cannot be tracked")]

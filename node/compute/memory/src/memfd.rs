@@ -19,7 +19,6 @@ pub const GUEST_BYTES_MAX: u64 = 16 << 40;
 
 /// A guest's memory could not be created, read or changed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum GuestMemoryError {
     /// The size is not allowed.
     #[error(

@@ -22,7 +22,6 @@ pub enum BootSource {
     Kernel {
         /// Its file.
         kernel: PathBuf,
-        /// Its initrd.
         initrd: Option<PathBuf>,
         /// Its command line.
         append: String,

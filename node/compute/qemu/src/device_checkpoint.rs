@@ -51,7 +51,6 @@ const SYNIC: &str = "synic-";
 
 /// A devices-only save failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum DeviceCheckpointError {
     #[error("the device state is larger than {DEVICE_STATE_BYTES_MAX} bytes")]
     DevicesTooLarge,

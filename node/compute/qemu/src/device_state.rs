@@ -35,7 +35,6 @@ const PIPE_NAME: &str = "pollux-state";
 
 /// The device state was not saved. The machine is still paused; it can be continued or saved again.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DeviceStateSaveError {
     /// The pipe could not be created.
     #[error("VM `{name}`: cannot create a pipe for its device state")]
@@ -56,7 +55,6 @@ pub enum DeviceStateSaveError {
 
 /// The device state was not loaded. The machine is useless now: drop it and start another.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DeviceStateLoadError {
     /// The data is not a device state. It was not passed to QEMU, which waits forever on input that is too short.
     #[error("VM `{name}`: these {bytes} bytes are not a device state")]

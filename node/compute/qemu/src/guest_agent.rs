@@ -56,7 +56,6 @@ pub enum GuestProbe {
     Start {
         /// Its path.
         program: String,
-        /// Its arguments.
         arguments: Vec<String>,
     },
     /// Tell whether it has exited.

@@ -9,7 +9,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// QEMU did not report its version.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuVersionError {
     /// It could not be started.
     #[error("cannot run `{}`; is QEMU installed?", binary.display())]

@@ -53,7 +53,6 @@ const ANNOUNCE_ROUNDS: u32 = 1;
 
 /// A machine was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuStartError {
     /// The process could not be started.
     #[error(transparent)]
@@ -146,10 +145,7 @@ pub enum QemuMachineEvent {
     /// The guest no longer resets its watchdog. It keeps running.
     WatchdogExpired,
     /// QEMU is running but no longer responds: kill it.
-    ControlLost {
-        /// The reason.
-        reason: String,
-    },
+    ControlLost { reason: String },
     /// The process has ended. The last event; every later call returns it again.
     Exited(QemuProcessExit),
 }

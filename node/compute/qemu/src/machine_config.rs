@@ -182,7 +182,6 @@ pub(crate) struct InheritedFds<'a> {
 
 /// A [`MachineConfig`] is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum MachineConfigError {
     #[error("{what} `{value}` must consist of letters, digits and `{extra}`")]
     Characters { what: &'static str, value: String, extra: &'static str },

@@ -49,7 +49,6 @@ pub struct NicTapFd {
     pub slot: usize,
     /// Address, six hexadecimal bytes with colons.
     pub mac: String,
-    /// The TAP.
     pub tap: OwnedFd,
     /// The MTU advertised to the guest, in bytes. `None` advertises none, which makes it a different device. Must match
     /// across a migration.

@@ -11,7 +11,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A block of QEMU's memory could not be found or read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum RamBlockError {
     #[error("this QEMU does not report the addresses of its memory")]
     NoAddresses,

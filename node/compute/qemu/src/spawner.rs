@@ -36,7 +36,6 @@ const LAUNCHES_MAX: usize = 16;
 
 /// A QEMU was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuSpawnError {
     /// The configuration is inconsistent or unsupported.
     #[error("VM `{name}` cannot be started: {reason}")]

@@ -49,7 +49,6 @@ pub struct InstalledUefiFirmware {
 
 /// No firmware can be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum UefiError {
     /// A file of it cannot be read.
     #[error("cannot read `{}` ({source}), a file of the package ovmf", path.display())]

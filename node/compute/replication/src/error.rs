@@ -14,7 +14,6 @@ pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
 /// A migration, a lockstep session or a sample has failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ReplicationError {
     // The local guest and runtime.
     #[error(transparent)]

@@ -241,7 +241,6 @@ pub trait ReplicableGuest: Send + Sync + 'static {
 pub struct ConsoleLog {
     /// Position of the first byte in everything that the VM ever wrote.
     pub start: u64,
-    /// The bytes.
     pub bytes: Vec<u8>,
 }
 

@@ -26,7 +26,6 @@ pub enum VmEvent {
         ticket: VmEffectTicket,
         /// Its position in the log.
         index: u64,
-        /// The outcome.
         outcome: ApplyOutcome,
     },
     /// A linearizable read that began after [`VmEffect::Confirm`] has ended, and every [`VmEvent::ViewUpdated`] up to
@@ -143,7 +142,6 @@ pub enum VmEvent {
     SuccessorLost {
         /// The succession.
         op: OpId,
-        /// The reason.
         reason: String,
     },
 
@@ -247,10 +245,7 @@ pub enum VmEffect {
         command: Box<Command>,
     },
     /// Stop retrying that proposal. It may still be applied.
-    Withdraw {
-        /// The ticket.
-        ticket: VmEffectTicket,
-    },
+    Withdraw { ticket: VmEffectTicket },
     /// Confirm that the view is current, retrying until that succeeds. Reply: `Confirmed`.
     Confirm {
         /// Identifies the reply.
@@ -259,7 +254,6 @@ pub enum VmEffect {
 
     /// Source: connect to the target and start dirty tracking. Reply: `PeerReady`, `PeerRefused` or `SessionLost`.
     Connect {
-        /// The operation.
         op: OpId,
         /// The target.
         to: Owner,
@@ -295,20 +289,15 @@ pub enum VmEffect {
 
     /// Target: admit the source's connection for this operation and generation, and no other.
     Admit {
-        /// The operation.
         op: OpId,
         /// The source.
         from: Owner,
-        /// The generation.
         generation: Generation,
     },
     /// Target: load the device state into the standby. Reply: `Loaded` or `LoadFailed`.
     Load,
     /// Target: record that the guest may run, before it does. Reply: `CommittedToRun` or `CommitToRunFailed`.
-    CommitToRun {
-        /// The operation.
-        op: OpId,
-    },
+    CommitToRun { op: OpId },
 
     /// Primary: copy the guest to the secondary, then send epochs. Reply: `PairCopied`, and `SessionLost` or
     /// `PeerRefused` when the secondary is lost.
@@ -333,10 +322,7 @@ pub enum VmEffect {
     },
     /// Primary: the guest will not continue here. Close the gate permanently and notify the secondary, which takes
     /// over.
-    HandOff {
-        /// The reason.
-        reason: String,
-    },
+    HandOff { reason: String },
     /// Primary: copy the guest to a successor alongside the epochs. Reply: `Prepared` or `SuccessorLost`.
     Prepare {
         /// The succession.
@@ -354,7 +340,6 @@ pub enum VmEffect {
         op: OpId,
         /// The owner of the new pair.
         owner: NodeId,
-        /// Its secondary.
         secondary: NodeId,
     },
     /// Primary: the successor was removed and the pair is unchanged. Stop its copy, and resume the guest if paused.
@@ -376,7 +361,6 @@ pub enum VmEffect {
         op: OpId,
         /// Its owner.
         from: Owner,
-        /// The generation.
         generation: Generation,
     },
     /// Secondary: replace the standby with one that has the same memory and these devices. Reply: `MachineReady` or
@@ -390,7 +374,6 @@ pub enum VmEffect {
         op: OpId,
         /// Its owner.
         from: Owner,
-        /// The generation.
         generation: Generation,
     },
     /// Successor that has become the primary: accept nothing further. [`Self::Load`] takes the state that was handed
@@ -402,7 +385,6 @@ pub enum VmEffect {
         op: OpId,
         /// The owner.
         from: Owner,
-        /// The generation.
         generation: Generation,
     },
     /// Secondary: accept no further epoch. When this is done, none is acknowledged any more.
@@ -425,7 +407,6 @@ pub type Effects = Vec<VmEffect>;
 /// A migration's progress, for display.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MigrationProgress {
-    /// The phase.
     pub phase: MigrationStage,
     /// The current round, from 1.
     pub round: u32,

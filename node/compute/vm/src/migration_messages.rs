@@ -14,9 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The header with which the source opens the control stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlStreamHeader {
-    /// The VM.
     pub vm: VmId,
-    /// The operation.
     pub op: OpId,
     /// The generation at which the source owns it. The receiver refuses any other (safety rule 4).
     pub generation: Generation,
@@ -37,9 +35,7 @@ pub struct ControlStreamHeader {
 /// The header of each page stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageStreamHeader {
-    /// The VM.
     pub vm: VmId,
-    /// The operation.
     pub op: OpId,
     /// As in [`ControlStreamHeader`]: the streams may arrive in any order.
     pub index: u64,
@@ -71,10 +67,7 @@ pub enum MessageToTarget {
         report: MigrationReport,
     },
     /// The source has proposed to abort the migration; the log decides.
-    Abandon {
-        /// The reason.
-        reason: String,
-    },
+    Abandon { reason: String },
     /// A round has been sent, in `frames` frames in total so far. Answer: [`MessageToSource::Landed`].
     RoundEnd {
         /// Page frames sent over all streams since the beginning.
@@ -113,10 +106,7 @@ pub enum MessageToTarget {
     /// Lockstep: the primary's heartbeat, sent periodically while there is no other message.
     Alive,
     /// Lockstep: the guest does not continue at its owner, which releases no more output.
-    HandOff {
-        /// The reason.
-        reason: String,
-    },
+    HandOff { reason: String },
     /// Lockstep, before its epochs: the target has the guest's memory as of some moment; the device state of the same
     /// moment follows, as after `Complete`. Answer: [`MessageToSource::Tried`]; no pages are sent until then.
     Trial {
@@ -193,10 +183,7 @@ pub enum MessageToSource {
     /// The standby is ready for pages.
     Ready,
     /// The target refuses to take part.
-    Refused {
-        /// The reason.
-        reason: String,
-    },
+    Refused { reason: String },
     /// The standby's memory has the pages of the first `frames` frames.
     Landed {
         /// As in [`MessageToTarget::RoundEnd`].

@@ -75,7 +75,6 @@ pub enum DaemonRunError {
     Io {
         /// The object or the action that failed.
         what: &'static str,
-        /// The cause.
         source: std::io::Error,
     },
 }

@@ -55,7 +55,6 @@ pub enum BalanceMode {
 /// One planned migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BalanceStep {
-    /// The VM.
     pub vm: VmId,
     /// The source node.
     pub from: NodeId,

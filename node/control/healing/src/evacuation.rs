@@ -27,7 +27,6 @@ const RETRY_MS: u64 = 30_000;
 /// A VM that should leave its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Evacuation {
-    /// The VM.
     pub vm: VmId,
     /// Its host.
     pub from: NodeId,

@@ -57,7 +57,6 @@ pub type NodeHealthMap = Option<BTreeMap<NodeId, NodeHealth>>;
 /// A live migration that the cluster starts by itself.
 #[derive(Debug, Clone)]
 pub struct AutomaticMigration {
-    /// The VM.
     pub vm: VmId,
     /// The node on which it was seen.
     pub from: NodeId,

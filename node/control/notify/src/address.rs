@@ -7,7 +7,6 @@ use url::{Host, Url};
 
 /// An invalid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum AddressError {
     #[error("give either recipients and a mail server, or a webhook")]
     Kind,

@@ -8,7 +8,6 @@ use crate::address::AddressError;
 
 /// The reason why a message was not delivered. It never contains a password or the path of a webhook.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum DeliveryError {
     #[error("the server did not respond within {} s", .0.as_secs())]
     Timeout(Duration),

@@ -105,7 +105,6 @@ pub struct NodeJoinReport {
     pub cluster: String,
     /// This node's name.
     pub node: String,
-    /// Its number.
     pub id: u64,
     /// The address at which the node will listen.
     pub listen: SocketAddr,

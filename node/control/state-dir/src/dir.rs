@@ -34,20 +34,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub enum StateDirError {
     /// A file or directory in it cannot be read or written.
     #[error("{path}: {source}")]
-    Io {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// A file in it is malformed.
     #[error("{path} is malformed: {source}")]
-    Malformed {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: serde_json::Error,
-    },
+    Malformed { path: PathBuf, source: serde_json::Error },
     /// Another daemon uses it.
     #[error("{0} is in use by another daemon; stop that one first")]
     InUse(PathBuf),

@@ -20,9 +20,7 @@ pub enum DisasterRecoveryRole {
 /// A node in a [`DisasterRecoveryPlan`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlanNode {
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: SocketAddr,
     /// It has a vote in the old cluster.
     pub votes: bool,
@@ -39,7 +37,6 @@ pub struct RecoveryPlanNode {
 /// A VM or a volume that suffers a loss.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryLoss {
-    /// Its name.
     pub name: String,
     /// The nodes on which it ran, or the pools of its newest copies.
     pub was: Vec<String>,

@@ -17,7 +17,6 @@ const STAND_IN_NAME: &str = "replacement-check";
 /// A VM that is deleted before a new one is created.
 #[derive(Debug, Clone)]
 pub struct ReplacedVm {
-    /// The VM.
     pub vm: VmView,
     /// The volumes that are deleted with it.
     pub deleted_volumes: Vec<String>,

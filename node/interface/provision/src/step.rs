@@ -34,7 +34,6 @@ pub enum Action {
 pub struct Step {
     /// The object's kind.
     pub kind: ResourceKind,
-    /// Its name.
     pub name: String,
     /// The kind of change.
     pub action: Action,

@@ -38,7 +38,6 @@ pub static ROOT: LazyLock<String> = LazyLock::new(|| {
 pub struct StaticWebAsset {
     /// Its media type.
     pub content_type: &'static str,
-    /// Its content.
     pub content: &'static [u8],
     /// True for those that the sign-in form may need, which require no authentication.
     pub is_public: bool,

@@ -55,7 +55,6 @@ const CRASH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The program for workers: this one.
 #[derive(Debug, Clone)]
 pub struct WorkerProgram {
-    /// Its path.
     pub path: PathBuf,
     /// The limit for the memory of each worker, in bytes.
     pub memory_bytes: u64,

@@ -107,7 +107,6 @@ pub(crate) enum Request {
 /// The way to reach a repository.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RepositoryAccess {
-    /// Its location.
     pub location: String,
     /// The access key, for S3.
     pub credentials: Option<S3Credentials>,
@@ -204,14 +203,12 @@ pub struct BackupContents {
     pub info: BackupInfo,
     /// Its small files.
     pub files: BackupFiles,
-    /// Its disks.
     pub disks: Vec<DiskContents>,
 }
 
 /// A disk in a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DiskContents {
-    /// Its name.
     pub name: String,
     /// Its size, in bytes.
     pub size: u64,
@@ -262,7 +259,6 @@ pub enum LocationHazard {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct WorkerError {
-    /// Its kind.
     pub kind: WorkerErrorKind,
     /// The cause and the remedy, without the repository's name.
     pub message: String,

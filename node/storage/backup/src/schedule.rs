@@ -31,7 +31,6 @@ enum Recurrence {
 
 /// The reason why a text is not a schedule or a time zone.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ScheduleError {
     #[error("{0:?} is not a time of day; give HH:MM, such as 02:00 or 22:30")]
     Time(String),

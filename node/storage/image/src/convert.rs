@@ -103,7 +103,6 @@ pub enum ImageConvertError {
     NoSpaceToUnpack {
         /// The image.
         path: std::path::PathBuf,
-        /// The directory.
         directory: std::path::PathBuf,
     },
     /// The copy differs from the original.
@@ -114,7 +113,6 @@ pub enum ImageConvertError {
     Io {
         /// The operation.
         what: &'static str,
-        /// The cause.
         source: io::Error,
     },
 }

@@ -24,7 +24,6 @@ pub enum DiskImageFormat {
 /// The header of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageHeader {
-    /// The format.
     pub format: DiskImageFormat,
     /// Size of the disk in it, in bytes.
     pub size: u64,
@@ -69,20 +68,12 @@ pub enum ImageRefusal {
     NoDisk,
     /// It is an archive with several disks.
     #[error("it is an archive with several disks ({names}); unpack it (`tar -xf FILE`), and import each as a volume")]
-    MultipleDisks {
-        /// Their names.
-        names: String,
-    },
+    MultipleDisks { names: String },
     /// It is an archive with several descriptors, manifests or ISO images.
     #[error(
         "it is an archive with several .{extension} files ({names}); unpack it (`tar -xf FILE`) and import the disk"
     )]
-    Ambiguous {
-        /// Their extension.
-        extension: &'static str,
-        /// Their names.
-        names: String,
-    },
+    Ambiguous { extension: &'static str, names: String },
     /// The disk in an archive is refused.
     #[error(
         "it is an archive whose disk {name} has to be extracted first (`tar -xf FILE`); as for that file, {reason}"
@@ -154,12 +145,7 @@ pub enum ImageRefusal {
     SplitVmdk,
     /// Its bytes are not what the format says.
     #[error("it is not a valid {format} image: {reason}")]
-    Malformed {
-        /// The format.
-        format: DiskImageFormat,
-        /// The reason.
-        reason: &'static str,
-    },
+    Malformed { format: DiskImageFormat, reason: &'static str },
     /// Its tables refer to data beyond its end.
     #[error(
         "it ends after {bytes} bytes, before data that it refers to; copy or download it again, and compare its \
@@ -233,14 +219,10 @@ pub enum ImageRefusal {
     Corrupt,
     /// It uses a feature that this version does not know.
     #[error("it uses {format} features that this version does not support; convert it to plain {format} first")]
-    UnknownFeatures {
-        /// The format.
-        format: DiskImageFormat,
-    },
+    UnknownFeatures { format: DiskImageFormat },
     /// The disk in it is too large.
     #[error("its virtual size of {size} bytes exceeds the limit of {max}")]
     TooLarge {
-        /// Its size.
         size: u64,
         /// The limit.
         max: u64,

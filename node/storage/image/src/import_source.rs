@@ -40,47 +40,25 @@ struct FileStamp {
 pub enum ImportSourceError {
     /// It cannot be opened.
     #[error("{} cannot be opened", .path.display())]
-    Open {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    Open { path: PathBuf, source: io::Error },
     /// It is a symbolic link, or behind one.
     #[error("{} is a symbolic link, or its path contains one: use the file's real path", .path.display())]
-    Link {
-        /// Its path.
-        path: PathBuf,
-    },
+    Link { path: PathBuf },
     /// It is a device, a pipe, a directory.
     #[error("{} is {kind}, not a regular file", .path.display())]
-    Special {
-        /// Its path.
-        path: PathBuf,
-        /// The kind.
-        kind: &'static str,
-    },
+    Special { path: PathBuf, kind: &'static str },
     /// It cannot be read.
     #[error("{} cannot be read", .path.display())]
-    Read {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// It was changed while it was being read.
     #[error(
         "{} was modified while it was being read; make sure that nothing writes to it, and try again",
         .path.display()
     )]
-    Changed {
-        /// Its path.
-        path: PathBuf,
-    },
+    Changed { path: PathBuf },
     /// Its content.
     #[error("{} cannot be used as a disk: {refused}", .path.display())]
     Refused {
-        /// Its path.
         path: PathBuf,
         /// The refusal.
         #[source]

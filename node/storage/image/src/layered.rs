@@ -41,7 +41,6 @@ const FILES_MAX: usize = 200;
 /// An open file, with its path for messages and for references from it.
 #[derive(Debug, Clone)]
 pub struct NamedFile {
-    /// Its path.
     pub path: PathBuf,
     /// Its content.
     pub data: FileSlice,

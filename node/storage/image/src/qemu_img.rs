@@ -84,12 +84,7 @@ pub struct QemuImg {
 pub enum QemuImgError {
     /// It, or a program of the sandbox, could not be started.
     #[error("{} cannot be started; install qemu-utils and util-linux on this node", .program.display())]
-    Start {
-        /// The program.
-        program: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Start { program: PathBuf, source: std::io::Error },
     /// It took too long.
     #[error("qemu-img did not finish within {seconds} s and was killed")]
     Timeout {

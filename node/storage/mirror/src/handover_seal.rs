@@ -24,7 +24,6 @@ pub struct MirrorHandoverSeal {
     pub generation: Generation,
     /// The version of the set, as that mirror knew it.
     pub version: u64,
-    /// The members.
     pub members: BTreeSet<ReplicaId>,
     /// Extents that may not be on stable storage everywhere.
     pub active: ExtentSet,

@@ -14,7 +14,6 @@ use crate::{
 
 /// The reason why a piece was not compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ReplicaCompareError {
     #[error("a replica did not send its digest in time")]
     DigestTimeout,
@@ -42,17 +41,13 @@ pub enum MirrorInput {
     },
     /// The session with a replica has ended: none of its open requests will be answered.
     Disconnected {
-        /// The replica.
         replica: ReplicaId,
         /// Human-readable reason.
         reason: String,
     },
     /// The host of a replica has rebooted since its last request, and the replica has lost every write that was not on
     /// stable storage. Must precede all other events of the new session.
-    Rebooted {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Rebooted { replica: ReplicaId },
     /// These extents are active on a member that has a new session. It may have [pre-marked](crate::ExtentPremarker)
     /// some and lost track of that; they settle like the others.
     Active(ExtentSet),
@@ -60,14 +55,12 @@ pub enum MirrorInput {
     SetCommitted {
         /// The set's version, which rises with each entry about it.
         version: u64,
-        /// The members.
         members: BTreeSet<ReplicaId>,
     },
     /// An out-of-sync replica is reachable in a new session, and the old one has drained. `missing` holds the extents
     /// that its own log, read in that session, shows as active; the mirror knows the rest. The members record all of it
     /// before resync starts ([`ReplicaOp::RecordMissing`]).
     StartResync {
-        /// The replica.
         replica: ReplicaId,
         /// The active extents, from its log.
         missing: VolumeChunkSet,
@@ -101,23 +94,14 @@ pub enum MirrorInput {
     Finish,
     /// The log has added a replica, which exists and is empty. It stays outside the set until
     /// [`MirrorInput::StartResync`]. For a released replica, this cancels the release.
-    Added {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Added { replica: ReplicaId },
     /// Takes a replica out of the set permanently, once another one has all data ([`MirrorEffect::Leave`]). It can then
     /// be removed without loss.
-    Release {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Release { replica: ReplicaId },
     /// The log has removed a replica from the volume, and so from the set. If it was in the set,
     /// [`MirrorInput::SetCommitted`] precedes this. Also sent for replicas that this mirror does not know
     /// ([`crate::ResyncPlan::removed`]).
-    Removed {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Removed { replica: ReplicaId },
     /// The log has given the right to write to another generation. Answer: [`MirrorEffect::Stopped`], unless the mirror
     /// is sealed.
     Fenced,
@@ -164,33 +148,22 @@ pub enum MirrorInput {
 pub enum MirrorEffect {
     /// Send a request to a replica. Answer: [`MirrorInput::Done`].
     Submit {
-        /// The replica.
         replica: ReplicaId,
         /// Identifies the answer.
         tag: ReplicaOpTag,
         /// The guest request that it serves, if any, which supplies or receives the data.
         request: Option<GuestIoId>,
-        /// The operation.
         op: ReplicaOp,
         /// The range, in bytes.
         range: Range<u64>,
     },
     /// Complete a guest request.
-    Reply {
-        /// The request.
-        request: GuestIoId,
-        /// The result.
-        result: RequestResult,
-    },
+    Reply { request: GuestIoId, result: RequestResult },
     /// End the session with a replica. Whatever it still does there affects a copy outside the set.
-    Disconnect {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Disconnect { replica: ReplicaId },
     /// Ask the log to take a replica out of the set, if the set is still at this version. The version rises even if the
     /// replica was not in the set.
     Leave {
-        /// The replica.
         replica: ReplicaId,
         /// The set's version.
         version: u64,
@@ -199,14 +172,12 @@ pub enum MirrorEffect {
     },
     /// Ask the log to take a replica into the set, if the set is still at this version.
     Join {
-        /// The replica.
         replica: ReplicaId,
         /// The set's version.
         version: u64,
     },
     /// A replica that was catching up has failed.
     ResyncFailed {
-        /// The replica.
         replica: ReplicaId,
         /// Human-readable reason.
         reason: String,
@@ -236,10 +207,7 @@ pub enum MirrorEffect {
         digest: Option<DiskRangeDigest>,
     },
     /// No requests are made and none succeeds from here on.
-    Stopped {
-        /// The reason.
-        reason: MirrorStopReason,
-    },
+    Stopped { reason: MirrorStopReason },
 }
 
 /// The reason why a mirror can no longer be used.
@@ -281,7 +249,6 @@ pub struct MirrorStatus {
 /// The state of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    /// The replica.
     pub replica: ReplicaId,
     /// It is in the set, and has not failed.
     pub healthy: bool,

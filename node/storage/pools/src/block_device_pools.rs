@@ -56,23 +56,17 @@ pub enum PoolDeviceError {
     /// The device is not empty.
     #[error("{device} already holds {what} and was left untouched")]
     Occupied {
-        /// The device.
         device: PathBuf,
         /// The recognised content.
         what: String,
     },
     /// The device is empty, although it should be a pool.
     #[error("{device} holds no pool file system; is it the right device?")]
-    Empty {
-        /// The device.
-        device: PathBuf,
-    },
+    Empty { device: PathBuf },
     /// A required program failed.
     #[error("`{program}` failed on {device}: {reason}")]
     Tool {
-        /// The program.
         program: &'static str,
-        /// The device.
         device: PathBuf,
         /// Its error message, or the reason why it could not be started.
         reason: String,
@@ -84,7 +78,6 @@ pub enum PoolDeviceError {
         what: &'static str,
         /// The device or directory.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
 }

@@ -20,7 +20,6 @@ const FINISH_MS_MAX: u64 = 2_000;
 /// The reason why a volume was not held or released. The state turns the ids in a cause into names; such a cause is
 /// not a `source`, or it would be reported again with ids.
 #[derive(thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum VolumeHoldError {
     #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
     Refused(Box<Refusal>, Arc<ClusterState>),

@@ -100,7 +100,6 @@ pub enum PoolOpenError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
 }

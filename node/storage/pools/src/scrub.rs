@@ -155,7 +155,6 @@ pub struct ReplicaComparisonSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicaMismatchSummary {
-    /// The replica.
     pub replica: u64,
     /// Total length of the pieces that differ, in bytes.
     pub bytes: u64,

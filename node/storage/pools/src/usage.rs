@@ -43,7 +43,6 @@ pub(super) struct ReflinkSharedSpace {
 /// The usage of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolUsage {
-    /// The pool.
     pub pool: PoolId,
     /// Its space, or the reason why it cannot be used.
     pub space: Result<PoolCapacity, RemoteError>,

@@ -60,7 +60,6 @@ pub enum VolumeVerifyError {
     /// The volume has only one in-sync replica.
     #[error("volume {volume} has only one replica in sync, in {location}: there is nothing to compare it with")]
     SingleReplica {
-        /// The volume.
         volume: String,
         /// The location of that replica.
         location: String,
@@ -68,23 +67,16 @@ pub enum VolumeVerifyError {
     /// Another node has the right to write.
     #[error("{node} is now the writer of volume {volume}")]
     OtherWriter {
-        /// The volume.
         volume: String,
         /// The name of that node.
         node: String,
     },
     /// A storage migration is comparing the replicas, and is not interrupted.
     #[error("volume {volume} is being migrated, and the migration compares the replicas itself")]
-    Migrating {
-        /// The volume.
-        volume: String,
-    },
+    Migrating { volume: String },
     /// Another verification is running, and there is only one at a time.
     #[error("the replicas of volume {volume} are already being compared")]
-    InProgress {
-        /// The volume.
-        volume: String,
-    },
+    InProgress { volume: String },
     /// The volume cannot be held, for this reason.
     #[error(transparent)]
     NotHeld(#[from] VolumeHoldError),
@@ -93,10 +85,7 @@ pub enum VolumeVerifyError {
         "the comparison of volume {volume} was interrupted {ATTEMPTS_MAX} times, because its VM migrated, stopped or \
          started"
     )]
-    Interrupted {
-        /// The volume.
-        volume: String,
-    },
+    Interrupted { volume: String },
 }
 
 /// Returns an error if the volume has only one in-sync replica.

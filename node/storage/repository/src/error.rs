@@ -9,7 +9,6 @@ use crate::store::StoreError;
 
 /// The reason why an operation on a repository failed. The caller adds the repository's name.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum RepositoryError {
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -25,7 +25,6 @@ pub struct S3Location {
 
 /// The reason why a text is not a location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum LocationError {
     #[error("give an absolute path, or s3://HOST/BUCKET[/PREFIX]")]
     UnknownKind,

@@ -84,7 +84,6 @@ pub struct RetentionPolicy {
 
 /// The reason why a text is not a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum RetentionPolicyError {
     #[error(
         "{0:?} is not a retention rule; give a number from 1 to 65535 with h, d, w, m (months) or y, or without a unit \

@@ -23,7 +23,6 @@ pub struct S3Credentials {
 
 /// The reason why a file has no usable credentials. It never quotes the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum CredentialsError {
     #[error("it has no {0}; write the two lines AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=...")]
     Missing(&'static str),

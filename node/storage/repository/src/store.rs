@@ -21,7 +21,6 @@ pub(crate) const LOCKS: &str = "locks";
 /// The way to reach a repository.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Its location.
     pub location: RepositoryLocation,
     /// The settings for a location on S3.
     pub s3: Option<S3Options>,
@@ -46,7 +45,6 @@ pub struct S3Options {
 
 /// The reason why a file could not be read or written. Paths are relative to the repository.
 #[derive(Debug, Clone, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum StoreError {
     #[error("{path} is missing from the repository")]
     NotFound { path: String },

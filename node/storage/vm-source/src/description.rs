@@ -45,11 +45,8 @@ pub struct SourceVm {
     pub uuid: Option<String>,
     /// Its disks, the boot disk first.
     pub disks: Vec<SourceDisk>,
-    /// Its NICs.
     pub nics: Vec<SourceNic>,
-    /// Its tags.
     pub tags: Vec<String>,
-    /// Its notes.
     pub notes: String,
     /// The devices and settings that Pollux does not have.
     pub unsupported: Vec<String>,
@@ -163,7 +160,6 @@ pub struct SourceNic {
 
 /// A description is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum DescriptionError {
     #[error("it is larger than 4 MiB")]
     TooLarge,

@@ -8,7 +8,6 @@ use crate::description::DescriptionError;
 
 /// A VM cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum SourceError {
     #[error("{0} is not a valid source; give a path, or ssh://[USER@]HOST[:PORT]/PATH")]
     Location(String),

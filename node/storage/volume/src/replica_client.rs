@@ -20,7 +20,6 @@ use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag};
 pub struct ReplicaRequest {
     /// Identifies the answer; unique among the requests in flight.
     pub tag: ReplicaOpTag,
-    /// The operation.
     pub op: ReplicaOp,
     /// The range, in bytes.
     pub range: Range<u64>,

@@ -18,9 +18,7 @@ pub struct ReplicaSessionId(pub u64);
 /// A writer's request to open a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaClaim {
-    /// The volume.
     pub volume: VolumeId,
-    /// The replica.
     pub replica: ReplicaId,
     /// The volume's generation, which is its fencing token.
     pub generation: Generation,
@@ -45,7 +43,6 @@ impl ReplicaClaim {
 /// The location of a local replica, and how to open it.
 #[derive(Debug, Clone)]
 pub struct LocalReplicaOpenParams {
-    /// Its pool.
     pub pool: Pool,
     /// Its name in the pool.
     pub name: String,

@@ -9,7 +9,6 @@ pub enum SessionRefusal {
     /// The replica has seen a newer generation: another writer has taken over permanently (safety rule 4).
     #[error("{replica} has seen {seen} of its volume, and {generation} is older: another writer has taken over")]
     Fenced {
-        /// The replica.
         replica: ReplicaId,
         /// The session's generation.
         generation: Generation,
@@ -19,39 +18,21 @@ pub enum SessionRefusal {
     /// Another owner used the same generation, which must not happen.
     #[error("{generation} of the volume of {replica} belongs to {owner}, which had a session before")]
     NotTheOwner {
-        /// The replica.
         replica: ReplicaId,
-        /// The generation.
         generation: Generation,
         /// The owner that used it before.
         owner: Owner,
     },
     /// The same owner has begun a newer session.
     #[error("a newer session with {replica} has begun")]
-    Overtaken {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Overtaken { replica: ReplicaId },
     /// The replica's node does not admit the session.
     #[error("{why}")]
-    NotAdmitted {
-        /// The reason.
-        why: String,
-    },
+    NotAdmitted { why: String },
     /// The replica cannot be used again and has to be replaced by a copy of another one.
     #[error("{replica} is unusable: {why}")]
-    OutOfUse {
-        /// The replica.
-        replica: ReplicaId,
-        /// The reason.
-        why: String,
-    },
+    OutOfUse { replica: ReplicaId, why: String },
     /// It cannot be opened now.
     #[error("{replica} cannot be opened: {why}")]
-    Unavailable {
-        /// The replica.
-        replica: ReplicaId,
-        /// The reason.
-        why: String,
-    },
+    Unavailable { replica: ReplicaId, why: String },
 }

@@ -17,7 +17,6 @@ use serde::Deserialize;
 /// `vm show`, `vm list`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Vm {
-    /// Its name.
     pub name: String,
     /// `running` or `stopped`: what the user wants.
     pub desired: String,
@@ -62,9 +61,7 @@ pub struct Vm {
     /// Its addresses, as reported by the guest agent.
     #[serde(default)]
     pub addresses: Option<Vec<String>>,
-    /// Its NICs.
     pub nics: Vec<Nic>,
-    /// Its disks.
     pub disks: Vec<Disk>,
 }
 
@@ -95,7 +92,6 @@ pub struct OperationResultJson {
 /// `cluster status`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct ClusterStatusJson {
-    /// Its identity.
     pub id: String,
     /// The responding node.
     pub answered_by: String,
@@ -111,7 +107,6 @@ pub struct ClusterStatusJson {
     pub level: u32,
     /// All nodes.
     pub nodes: Vec<Node>,
-    /// The problems.
     pub problems: Vec<Problem>,
     /// The last failovers that worked.
     #[serde(default)]
@@ -121,7 +116,6 @@ pub struct ClusterStatusJson {
 /// `node show`, `node list`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Node {
-    /// Its name.
     pub name: String,
     /// The address on which its daemon listens.
     pub address: String,
@@ -133,10 +127,8 @@ pub struct Node {
     pub log: String,
     /// It is draining or drained.
     pub drain: Option<serde_json::Value>,
-    /// Its labels.
     #[serde(default)]
     pub labels: Vec<String>,
-    /// Its rack.
     pub rack: Option<String>,
 }
 

@@ -36,7 +36,6 @@ pub enum FaultOutcome {
 /// An injected fault.
 #[derive(Clone, Debug)]
 pub struct ActiveLabFault {
-    /// Its outcome.
     pub outcome: FaultOutcome,
     /// Each guest right before it, in their order.
     pub pre_fault: Vec<PreFaultGuestState>,

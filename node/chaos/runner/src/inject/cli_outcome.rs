@@ -14,7 +14,6 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A command crashed, hung or broke the contract of the CLI. Each string is its last output.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum CliCrashOrHangError {
     #[error("it cannot be started: {0}")]
     Spawn(#[from] io::Error),

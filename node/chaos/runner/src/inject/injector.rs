@@ -25,7 +25,6 @@ use crate::{
 
 /// A fault did not begin, or did not end.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum FaultInjectionError {
     #[error("{}", error_chain(.0))]
     Lab(#[from] LabError),

@@ -9,7 +9,6 @@ use crate::{
 
 /// A command line and its failure. Like [`LabCliQueryError`], it has no `source`.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ChaosOperatorCliError {
     #[error("{0}: {1}")]
     Spawn(String, LabCliQueryError),
@@ -20,7 +19,6 @@ pub enum ChaosOperatorCliError {
 /// The outcome of a job.
 #[derive(Clone, Debug)]
 pub struct ChaosOperatorJobResult {
-    /// The job.
     pub job: ChaosScenarioOperatorJob,
     /// Each of its commands.
     pub actions: Vec<OperatorAction>,
@@ -35,7 +33,6 @@ pub struct ChaosOperatorJobResult {
 /// A command that has kept the CLI's contract.
 #[derive(Clone, Debug)]
 pub struct OperatorCommandResult {
-    /// Its outcome.
     pub outcome: CliRunOutcome,
     /// Its JSON output, if it succeeded.
     pub response: serde_json::Value,

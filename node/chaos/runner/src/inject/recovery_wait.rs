@@ -17,7 +17,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The cluster did not recover.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum PostFaultRecoveryError {
     #[error("the daemon of {0} exited unexpectedly")]
     DaemonExited(String),

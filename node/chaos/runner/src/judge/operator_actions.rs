@@ -15,7 +15,6 @@ pub struct OperatorAction {
     pub from: Duration,
     /// Its end.
     pub until: Duration,
-    /// Its outcome.
     pub outcome: CliRunOutcome,
 }
 

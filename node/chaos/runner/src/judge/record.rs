@@ -95,7 +95,6 @@ impl OutageLimits {
 /// A VM that was watched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchedVmRecord {
-    /// Its name.
     pub name: String,
     /// Its configured protection.
     pub protection: LabGuestProtection,

@@ -57,7 +57,6 @@ impl ChaosVerdict {
 /// A broken rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChaosRuleViolation {
-    /// The rule.
     pub rule: VerdictRule,
     /// Number of the round; `None`: it is about the whole run.
     pub round: Option<u32>,
@@ -72,7 +71,6 @@ pub struct ChaosRuleViolation {
 /// The verdict with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChaosVerdictWithReasons {
-    /// The verdict.
     pub verdict: ChaosVerdict,
     /// Broken rules: those about the cluster first, each kind in the order of the run.
     pub findings: Vec<ChaosRuleViolation>,

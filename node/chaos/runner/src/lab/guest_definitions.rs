@@ -41,7 +41,6 @@ impl LabGuestProtection {
 /// A VM, with one volume.
 #[derive(Clone, Copy, Debug)]
 pub struct LabVmDefinition {
-    /// Its name.
     pub name: &'static str,
     /// Its protection, which an operator may change for a while.
     pub protection: LabGuestProtection,

@@ -76,7 +76,6 @@ impl TestbedConfig {
 /// A running testbed, torn down on drop.
 #[derive(Debug)]
 pub struct RunningLabTestbed {
-    /// Its guests.
     pub guests: &'static [LabVmDefinition],
     /// One monitor per guest.
     pub monitors: Vec<GuestProbeSet>,
@@ -85,7 +84,6 @@ pub struct RunningLabTestbed {
     pub fdb: FdbMonitor,
     /// Label clients on all nodes.
     pub users: LabelLinearizabilityProbe,
-    /// The nodes.
     pub nodes: LabNodes,
     /// The size of each guest's volume, in bytes, as far as an operator was told that it has grown.
     pub sizes: [u64; GUESTS.len()],

@@ -17,7 +17,6 @@ use crate::{
 
 /// A query failed. Causes are in the message and not a `source`, or `anyhow` would print them twice.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum LabCliQueryError {
     #[error("`pollux` cannot be started: {0}")]
     Spawn(std::io::Error),

@@ -25,7 +25,6 @@ const IN_FLIGHT_MAX: Duration = Duration::from_millis(100);
 pub struct MacSighting {
     /// Time since monitoring started.
     pub at: Duration,
-    /// The node.
     pub node: String,
 }
 

@@ -212,7 +212,6 @@ pub(crate) fn drop_in_background(instrument: Option<impl Send + 'static>) {
 
 /// A guest was not ready in time. Causes are in the message and not a `source`, or `anyhow` would print them twice.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum GuestReadyTimeout {
     #[error("its boot {0} responds, but has no workload after {1} s")]
     NoWorkload(String, u64),

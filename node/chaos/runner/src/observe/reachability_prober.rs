@@ -102,7 +102,6 @@ async fn probe_loop(
 
 /// An address did not answer.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ReachabilityProbeError {
     #[error(transparent)]
     Io(#[from] io::Error),

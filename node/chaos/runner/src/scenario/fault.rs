@@ -29,14 +29,12 @@ pub enum Fault {
         node: u8,
         /// Its guests are paused too, as on a frozen host.
         with_guests: bool,
-        /// Its duration.
         duration: Duration,
     },
     /// A temporary network partition.
     Cut {
         /// The link, and the direction.
         cable: LabLinkSelector,
-        /// Its duration.
         duration: Duration,
     },
     /// A guest's QEMU is killed.
@@ -50,11 +48,9 @@ pub enum Fault {
     Internal {
         /// The number of the daemon's node, from 1.
         node: u8,
-        /// The kind.
         kind: FaultKind,
         /// A storage fault targets the log instead of the pools.
         of_log: bool,
-        /// Its duration.
         duration: Duration,
     },
     /// A node's daemon restarts gracefully and keeps its guests, as in an upgrade.
@@ -66,9 +62,7 @@ pub enum Fault {
     Unplug {
         /// The host's number, from 1.
         node: u8,
-        /// Its port.
         port: LabPort,
-        /// Its duration.
         duration: Duration,
     },
     /// A host's uplink loses its carrier for a moment.
@@ -82,7 +76,6 @@ pub enum Fault {
         node: u8,
         /// The way in which its pools are broken.
         defect: PoolDefect,
-        /// Its duration.
         duration: Duration,
     },
     /// The data of a host's pools is destroyed.

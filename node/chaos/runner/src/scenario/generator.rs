@@ -34,7 +34,6 @@ const START_DELAY_MS_MAX: u64 = 3_000;
 pub struct PlannedFaultRound {
     /// Counts from 1.
     pub number: u32,
-    /// The fault.
     pub fault: Fault,
     /// The fault as its source wrote it.
     pub text: String,

@@ -87,7 +87,6 @@ impl ChaosOperatorJobKind {
 /// One job of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChaosScenarioOperatorJob {
-    /// Its kind.
     pub kind: ChaosOperatorJobKind,
     /// For which guest, by its number from 0.
     pub guest: usize,

@@ -76,7 +76,6 @@ pub struct ScenarioWatchedVm {
 /// One fault of a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScenarioFaultEntry {
-    /// The fault.
     pub fault: FaultKind,
     /// A hardware failure instead, to which `fault` is only the nearest kind.
     pub site: Option<SiteFault>,

@@ -9,7 +9,6 @@ use crate::{
 
 /// A fault of a scenario cannot be applied to this cluster now.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum FaultTargetError {
     #[error("it has no target")]
     NoTarget,
@@ -58,7 +57,6 @@ pub enum FaultTargetError {
 pub struct VictimResolver<'a> {
     /// The cluster itself.
     pub cluster: &'a ClusterStatusJson,
-    /// Its VMs.
     pub vms: &'a [Vm],
 }
 

@@ -40,7 +40,6 @@ struct GuestPauseTimestamps {
 
 /// A migration did not complete.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum QmpMigrationError {
     /// QEMU's last status.
     #[error("{0}")]

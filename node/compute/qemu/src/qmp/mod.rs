@@ -45,7 +45,6 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command did not get its reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QmpError {
     /// QEMU has not replied yet and may still carry the command out.
     #[error("QEMU has not answered `{command}` within {waited:?}; it may still carry it out")]

@@ -53,7 +53,6 @@ pub struct PairChangePauseRequest {
     pub op: OpId,
     /// The owner of the new pair.
     pub owner: NodeId,
-    /// Its secondary.
     pub secondary: NodeId,
     /// The node that received a copy; `None`: primary and secondary swap roles.
     pub successor: Option<PairSuccessorSession>,

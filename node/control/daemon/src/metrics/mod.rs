@@ -233,12 +233,7 @@ pub(crate) fn leader_changed() {
 pub enum MetricsError {
     /// The address cannot be bound.
     #[error("metrics cannot be served on {address}: {source}; choose another address with --metrics, or none")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Listen { address: SocketAddr, source: std::io::Error },
     /// The histogram buckets are invalid.
     #[error("invalid histogram buckets: {0}")]
     Bounds(#[from] BuildError),

@@ -97,7 +97,6 @@ pub enum ClusterRecoveryError {
     Alive {
         /// The node.
         name: String,
-        /// Its address.
         address: SocketAddr,
     },
     /// Another survivor's log is newer, or that survivor has a leader.
@@ -115,7 +114,6 @@ pub enum ClusterRecoveryError {
     SurvivorUnreachable {
         /// The node.
         name: String,
-        /// Its address.
         address: SocketAddr,
         /// The node whose log would be used.
         node: String,
@@ -137,7 +135,6 @@ pub enum ClusterRecoveryError {
     WrongHost {
         /// The file.
         path: PathBuf,
-        /// The reason.
         why: String,
     },
 }

@@ -315,7 +315,6 @@ pub(crate) struct SnapshotOutcome {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LiveVolumeStatus {
-    /// Its replicas.
     pub(crate) replicas: Vec<LiveReplicaStatus>,
     /// Number of in-flight requests.
     pub(crate) open: u64,

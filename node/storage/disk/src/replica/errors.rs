@@ -16,27 +16,19 @@ pub enum PoolDirectoryError {
     /// It does not exist, is not a directory, or is a symbolic link.
     #[error("'{}' cannot be used as a pool: it must be a directory, and not a symbolic link", .path.display())]
     NoDirectory {
-        /// The path.
         path: PathBuf,
         /// The error from the kernel.
         source: Errno,
     },
     /// The file system does not support holes, so volumes could not stay sparse.
     #[error("the file system of '{}' does not support hole punching; use ext4, XFS or btrfs", .path.display())]
-    NoHoles {
-        /// The path.
-        path: PathBuf,
-    },
+    NoHoles { path: PathBuf },
     /// The file system is mounted read-only, or has made itself so after an error.
     #[error("the file system of '{}' is read-only", .path.display())]
-    ReadOnly {
-        /// The path.
-        path: PathBuf,
-    },
+    ReadOnly { path: PathBuf },
     /// The file system has shut down after an error, or has lost its device or server.
     #[error("the file system of '{}' has failed ({errno})", .path.display())]
     FileSystemFailed {
-        /// The path.
         path: PathBuf,
         /// The error with which it refuses requests.
         errno: Errno,
@@ -44,7 +36,6 @@ pub enum PoolDirectoryError {
     /// The file system works, but its disk does not take data.
     #[error("a test write to '{}' has failed ({errno})", .path.display())]
     WriteFailed {
-        /// The path.
         path: PathBuf,
         /// The error from the kernel.
         errno: Errno,
@@ -52,7 +43,6 @@ pub enum PoolDirectoryError {
     /// Any other error.
     #[error("{what} in the pool '{}' failed", .path.display())]
     Io {
-        /// The path.
         path: PathBuf,
         /// The step that failed.
         what: &'static str,
@@ -69,53 +59,31 @@ pub enum ReplicaCreateError {
         "invalid replica name '{name}': use 1 to {max} letters, digits, '-', '_' or '.', and no leading '.'",
         max = NAME_BYTES_MAX
     )]
-    BadName {
-        /// The name.
-        name: String,
-    },
+    BadName { name: String },
     /// The size is not valid for a volume.
     #[error(
         "invalid volume size of {size} bytes: it must be a positive multiple of {block}, at most {max}",
         block = BLOCK_BYTES, max = VOLUME_BYTES_MAX
     )]
-    BadSize {
-        /// The size.
-        size: u64,
-    },
+    BadSize { size: u64 },
     /// There already is one with that name.
     #[error("the pool '{}' already has a replica '{name}'", .pool.display())]
-    Exists {
-        /// The pool.
-        pool: PathBuf,
-        /// The name.
-        name: String,
-    },
+    Exists { pool: PathBuf, name: String },
     /// The file system does not support files of this size.
     #[error("{}", too_large(.pool, *.size, *.max))]
     TooLarge {
-        /// The pool.
         pool: PathBuf,
-        /// The size.
         size: u64,
         /// The maximum size.
         max: u64,
     },
     /// The file system has no space for another file.
     #[error("a replica '{name}' of {size} bytes does not fit the pool '{}'", .pool.display())]
-    NoSpace {
-        /// The pool.
-        pool: PathBuf,
-        /// The name.
-        name: String,
-        /// The size.
-        size: u64,
-    },
+    NoSpace { pool: PathBuf, name: String, size: u64 },
     /// Any other error.
     #[error("{what} for the replica '{name}' in the pool '{}' failed", .pool.display())]
     Io {
-        /// The pool.
         pool: PathBuf,
-        /// The name.
         name: String,
         /// The step that failed.
         what: &'static str,
@@ -129,26 +97,14 @@ pub enum ReplicaCreateError {
 pub enum ReplicaOpenError {
     /// It does not exist.
     #[error("the pool '{}' has no replica '{name}'", .pool.display())]
-    NotFound {
-        /// The pool.
-        pool: PathBuf,
-        /// The name.
-        name: String,
-    },
+    NotFound { pool: PathBuf, name: String },
     /// It is open, or an old write is still in flight.
     #[error("the replica '{name}' in the pool '{}' is in use", .pool.display())]
-    Busy {
-        /// The pool.
-        pool: PathBuf,
-        /// The name.
-        name: String,
-    },
+    Busy { pool: PathBuf, name: String },
     /// The entry is not a replica.
     #[error("'{name}' in the pool '{}' is not a replica: {what}", .pool.display())]
     NotAReplica {
-        /// The pool.
         pool: PathBuf,
-        /// The name.
         name: String,
         /// The reason.
         what: &'static str,
@@ -156,9 +112,7 @@ pub enum ReplicaOpenError {
     /// It has another size.
     #[error("the replica '{name}' in the pool '{}' has {found} bytes, but the volume has {size}", .pool.display())]
     WrongSize {
-        /// The pool.
         pool: PathBuf,
-        /// The name.
         name: String,
         /// The volume's size, in bytes.
         size: u64,
@@ -170,20 +124,11 @@ pub enum ReplicaOpenError {
         "the replica '{name}' in the pool '{}' has failed ({reason}); delete it, and copy another replica",
         .pool.display()
     )]
-    Failed {
-        /// The pool.
-        pool: PathBuf,
-        /// The name.
-        name: String,
-        /// The reason.
-        reason: String,
-    },
+    Failed { pool: PathBuf, name: String, reason: String },
     /// Any other error.
     #[error("{what} for the replica '{name}' in the pool '{}' failed", .pool.display())]
     Io {
-        /// The pool.
         pool: PathBuf,
-        /// The name.
         name: String,
         /// The step that failed.
         what: &'static str,
@@ -202,7 +147,6 @@ pub enum ReplicaGrowError {
     #[error("cannot resize the replica '{name}' from {from} to {to} bytes: it can only grow, by multiples of {block}, \
         to at most {max}", block = BLOCK_BYTES, max = VOLUME_BYTES_MAX)]
     BadSize {
-        /// The name.
         name: String,
         /// Its size, in bytes.
         from: u64,
@@ -212,7 +156,6 @@ pub enum ReplicaGrowError {
     /// The file system does not support files of this size.
     #[error("{}", too_large(.pool, *.size, *.max))]
     TooLarge {
-        /// The pool.
         pool: PathBuf,
         /// The requested size, in bytes.
         size: u64,
@@ -222,7 +165,6 @@ pub enum ReplicaGrowError {
     /// The file system has no space for a longer file.
     #[error("the replica '{name}' cannot grow to {to} bytes: the pool is full")]
     NoSpace {
-        /// The name.
         name: String,
         /// The requested size, in bytes.
         to: u64,
@@ -238,7 +180,6 @@ pub enum ReplicaDeleteError {
     /// Any other error.
     #[error("removing the replica '{name}' failed")]
     Io {
-        /// The name.
         name: String,
         /// The error from the kernel.
         source: io::Error,

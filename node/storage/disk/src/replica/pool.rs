@@ -110,7 +110,6 @@ fn capacity_and_free(stats: &StatVfs) -> (u64, u64) {
 /// An existing replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaFileInfo {
-    /// Its name.
     pub name: String,
     /// The volume's size, in bytes.
     pub size: u64,

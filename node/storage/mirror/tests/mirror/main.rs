@@ -1,5 +1,4 @@
 //! Tests of the mirror in isolation. For faults with its peers, see `tests/sim` and `volume`.
-#![allow(missing_docs)]
 
 mod add_remove_replicas;
 mod change_tracking;

@@ -38,37 +38,27 @@ use crate::{
 pub enum RemoteReplicaOpenError {
     /// The node refuses it.
     #[error("{node}: {refusal}")]
-    Refused {
-        /// The node.
-        node: NodeId,
-        /// The refusal.
-        refusal: SessionRefusal,
-    },
+    Refused { node: NodeId, refusal: SessionRefusal },
     /// The node cannot be reached, or does not serve replicas.
     // Volumes keep only the text of this error for their status, so it includes the cause.
     #[error("cannot open a session with {replica} on {node}: {}", error_chain(.cause))]
     Open {
-        /// The replica.
         replica: ReplicaId,
         /// The node that has it.
         node: NodeId,
-        /// The cause.
         cause: PeerSessionOpenError,
     },
     /// The connection broke before the answer.
     #[error("lost the connection to {node} while opening a session with {replica}")]
     ConnectionLost {
-        /// The replica.
         replica: ReplicaId,
         /// The node that has it.
         node: NodeId,
-        /// The cause.
         source: PeerLinkStreamError,
     },
     /// The node did not answer in time.
     #[error("{node} did not open a session with {replica} within {} s", OPEN_TIMEOUT.as_secs())]
     Timeout {
-        /// The replica.
         replica: ReplicaId,
         /// The node that has it.
         node: NodeId,
@@ -76,11 +66,9 @@ pub enum RemoteReplicaOpenError {
     /// The answer cannot be decoded.
     #[error("{node} sent an invalid response to the request for {replica}")]
     Malformed {
-        /// The replica.
         replica: ReplicaId,
         /// The node that has it.
         node: NodeId,
-        /// The cause.
         source: WireDecodeError,
     },
 }

@@ -104,7 +104,6 @@ pub struct VolumeHandle {
 /// The state of a volume, for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeStatus {
-    /// Its replicas.
     pub replicas: Vec<ReplicaState>,
     /// Requests of the guest in flight.
     pub pending: usize,
@@ -129,7 +128,6 @@ impl VolumeStatus {
 /// The state of a replica, as the volume sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// Its id.
     pub id: ReplicaId,
     /// It is in the in-sync set, and has not failed.
     pub healthy: bool,
@@ -139,7 +137,6 @@ pub struct ReplicaState {
     pub missing: u64,
     /// Bytes copied to it since the volume came into use here, without holes.
     pub copied: u64,
-    /// The last error.
     pub last_error: Option<String>,
 }
 

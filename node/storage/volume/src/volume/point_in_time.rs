@@ -84,7 +84,6 @@ pub struct PointInTime {
 
 /// The reason why the old content of a volume cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum PointInTimeError {
     #[error(transparent)]
     Barrier(#[from] BarrierError),

@@ -54,7 +54,6 @@ pub struct InSyncSet {
 pub enum InSyncSetChange {
     /// Take a replica out of the set.
     Leave {
-        /// The replica.
         replica: ReplicaId,
         /// The version of the set that the writer knows.
         version: u64,
@@ -63,7 +62,6 @@ pub enum InSyncSetChange {
     },
     /// Take a replica into the set.
     Join {
-        /// The replica.
         replica: ReplicaId,
         /// The version of the set that the writer knows.
         version: u64,
@@ -118,7 +116,6 @@ pub enum VolumeStartError {
     /// No replica that has all acknowledged writes can be reached.
     #[error("cannot reach any in-sync replica of volume {volume}: {}", list_reasons(.reason))]
     NoReplica {
-        /// The volume.
         volume: String,
         /// The reason for each in-sync replica.
         reason: Vec<(ReplicaId, String)>,
@@ -128,12 +125,7 @@ pub enum VolumeStartError {
     Deleted(String),
     /// The guest is live, and writes that it had not flushed are lost, or may be.
     #[error("volume {volume}: {source}")]
-    Takeover {
-        /// The volume.
-        volume: String,
-        /// The cause.
-        source: VolumeTakeoverError,
-    },
+    Takeover { volume: String, source: VolumeTakeoverError },
 }
 
 fn list_reasons(reasons: &[(ReplicaId, String)]) -> String {

@@ -9,7 +9,6 @@ use crate::scenario::site_fault::SiteFault;
 
 /// An invalid value. The message says what to write instead.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ScenarioValueError {
     #[error("use http:// and an IP address, such as http://192.0.2.20/health")]
     Url,
